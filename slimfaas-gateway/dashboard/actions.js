@@ -1,6 +1,6 @@
 // Actions on functions and queues. Each shows as done once the gateway confirms it.
 
-import { button } from "./dom.js";
+import { button, make } from "./dom.js";
 import { plural } from "./format.js";
 
 /** The name of a function in the gateway's routes. */
@@ -17,6 +17,16 @@ export function wakeButton(context, fn) {
 	const path = `wake-function/${routeName(fn)}`;
 	return button("Wake", () => context.act("POST", path), { "aria-label": `Wake ${fn.Name}` });
 }
+
+export const holdButton = (context, kind, subject) =>
+	button("Keep awake…", async () => {
+		const input = make("input", { name: "hours", type: "number", min: 1, max: 168, value: 3 });
+		const form = await context.ask(subject.Name, make("label", "Hours", input), "Keep awake");
+		if (form) {
+			const query = `holdSeconds=${form.get("hours") * 3600}`;
+			await context.act("POST", `wake-${kind}/${routeName(subject)}?${query}`);
+		}
+	});
 
 export function pauseButton(context, fn, suffix = "") {
 	const verb = fn.Queue.Paused ? "Resume" : "Pause";

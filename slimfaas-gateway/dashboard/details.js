@@ -1,6 +1,6 @@
 // The details panel of a function: state, last cold start, history, traffic and settings.
 
-import { pauseButton, routeName, wakeButton } from "./actions.js";
+import { holdButton, pauseButton, routeName, wakeButton } from "./actions.js";
 import { sleepChart, chartRange, waterfall } from "./charts.js";
 import { make, stateSymbol } from "./dom.js";
 import {
@@ -44,6 +44,7 @@ function overview(context, fn, self) {
 	const kind = `${fn.PodType} in ${fn.Namespace} · ${access}`;
 	const actions = [
 		wakeButton(context, fn),
+		holdButton(context, "function", fn),
 		make("a.button", { href: context.href([...self, "logs"]) }, "Logs"),
 		fn.Queue && pauseButton(context, fn, " queue"),
 	];

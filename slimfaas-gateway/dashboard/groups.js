@@ -1,6 +1,6 @@
 // Groups: the workloads that sleep and wake as one.
 
-import { routeName } from "./actions.js";
+import { holdButton, routeName } from "./actions.js";
 import { button, lazy, make, stateSymbol } from "./dom.js";
 import { number, plural, resources, tidy } from "./format.js";
 import { functionKey } from "./stream.js";
@@ -33,10 +33,11 @@ function card(context, group) {
 		const href = context.href(["functions", Namespace, member.Name]);
 		return make("a", { href, title: member.Reason }, stateSymbol(member.State), member.Name);
 	});
+	const actions = [holdButton(context, "group", group), scaleButton(context, group)];
 
 	return make(
 		"article",
-		make("header", title, context.isAdministrator && scaleButton(context, group)),
+		make("header", title, context.isAdministrator && actions),
 		make("p", tidy(group.Reason)),
 		make("div.actions", members),
 		make("small", figures.filter(Boolean).join(" · ")),

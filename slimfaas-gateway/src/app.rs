@@ -41,6 +41,7 @@ use slimfaas_proxy::{
     TrafficStats, run_core,
 };
 use slimfaas_registry::Registry;
+use slimfaas_registry::savings::Savings;
 use slimfaas_scaler::scraper::{Scraper, ScraperOptions};
 use slimfaas_scaler::{Leadership, Scaler, WakeHandle};
 use slimfaas_store::{Store, readiness};
@@ -82,6 +83,7 @@ struct Foundation {
 
 /// The workers behind the handles of [`Api`].
 struct ApiWorkers {
+    api: Arc<Api>,
     status: StatusWorker,
     logs: LogStreamer,
     jobs: Option<JobsWorker>,
@@ -312,7 +314,7 @@ impl Foundation {
 
     /// Creates the state of the routes that the gateway answers itself, and the workers behind
     /// them.
-    fn build_api(&self, scraper: &Scraper) -> (Api, ApiWorkers) {
+    fn build_api(&self, scraper: &Scraper) -> (Arc<Api>, ApiWorkers) {
         let Self { config, source, .. } = self;
         let storage = self.storage.as_ref();
         let tracer = self.telemetry.tracer.as_ref();
@@ -328,7 +330,7 @@ impl Foundation {
             sleep_requests.share(peers.network(), peers.membership());
         }
 
-        let api = Api {
+        let api = Arc::new(Api {
             // Functions and their scaling.
             registry: Arc::clone(&source.registry),
             history: Arc::clone(&self.history),
@@ -355,9 +357,10 @@ impl Foundation {
             jobs: jobs.clone(),
             documents: storage.map(|storage| Arc::clone(&storage.documents)),
             retention: DeadLetterRetention::of(config),
-        };
+        });
 
         let workers = ApiWorkers {
+            api: Arc::clone(&api),
             status: status_worker,
             logs: log_streamer,
             jobs: jobs.map(|jobs| JobsWorker::new(jobs, Arc::new(self.wake.clone()))),
@@ -369,7 +372,7 @@ impl Foundation {
     /// no dashboard.
     fn build_gateway(
         &self,
-        api: Api,
+        api: Arc<Api>,
         dashboard_address: Option<SocketAddr>,
     ) -> Result<(Gateway, Handlers), BuildError> {
         let Self {
@@ -397,6 +400,7 @@ impl Foundation {
             wake: Arc::new(self.wake.clone()),
             connector: Arc::new(UpstreamConnector::new(config.skips_tls_verification)),
             fast_path: config.fast_path,
+            waiting_page: config.waiting_page.clone(),
 
             // Authentication and authorization.
             callers: Arc::clone(&source.callers),
@@ -421,7 +425,7 @@ impl Foundation {
             shutdown: ShutdownFlag::default(),
         };
         let handlers = Handlers {
-            api: Arc::new(api),
+            api,
             intake: buffers.intake,
             events: buffers.events,
         };
@@ -473,7 +477,7 @@ impl Foundation {
         }
     }
 
-    /// Spawns the workers that watch dependencies, token files and the history of functions.
+    /// Spawns the workers that watch dependencies, token files, savings and the history.
     fn spawn_observers(&self, tasks: &mut Tasks, signals: &DrainSignals) {
         if let Some(changes) = self.source.dependency_changes.clone() {
             let end = signals.control.named("dependencies");
@@ -487,6 +491,10 @@ impl Foundation {
             let end = signals.control.named("tokens");
             tasks.spawn("tokens", Arc::clone(token).follow(end));
         }
+
+        let savings = Savings::new(&self.source.registry);
+        slimfaas_registry::metrics::register_savings(&self.instruments, &savings);
+        tasks.spawn("savings", savings.run(signals.control.named("savings")));
 
         let history = Arc::clone(&self.history).run(
             Arc::clone(&self.source.orchestrator),
@@ -502,6 +510,9 @@ impl ApiWorkers {
         // Streams that would never end by themselves end with the traffic.
         tasks.spawn("status", self.status.run(signals.traffic.named("status")));
         tasks.spawn("logs", self.logs.run(signals.traffic.named("logs")));
+
+        let end = signals.traffic.named("commands");
+        tasks.spawn("commands", self.api.serve_commands(end));
 
         if let Some(jobs) = self.jobs {
             tasks.spawn("jobs", jobs.run(signals.control.named("jobs")));

@@ -633,6 +633,19 @@ fn names_stay_text_in_the_chart() -> Result<()> {
 }
 
 #[test]
+fn the_chart_protects_the_waiting_page_from_expansion() -> Result<()> {
+    let Some(renderer) = renderer("the_chart_protects_the_waiting_page_from_expansion") else {
+        return Ok(());
+    };
+
+    let rendered = renderer.chart("default", &["waitingPageTemplate=<p>$(A)"])?;
+
+    let expected = r#"{name: SlimFaas__WaitingPageTemplate, value: "<p>$$(A)"}"#;
+    ensure!(rendered.contains(expected), "{rendered}");
+    Ok(())
+}
+
+#[test]
 fn the_chart_routes_function_hosts_and_reserves_its_own() -> Result<()> {
     let Some(renderer) = renderer("the_chart_routes_function_hosts_and_reserves_its_own") else {
         return Ok(());
@@ -1250,6 +1263,32 @@ fn the_chart_installs_the_component_of_optional_alerts() -> Result<()> {
 
     find(&installed, "PrometheusRule/default/slimfaas-optional")?;
     assert_same(&without_labels(installed)?, &without_labels(expected)?);
+    Ok(())
+}
+
+#[test]
+fn savings_count_once_across_gateways_and_restarts() -> Result<()> {
+    let test = "savings_count_once_across_gateways_and_restarts";
+    let skip = |missing: &anyhow::Error| skip_or_fail("manifests", test, missing);
+    let Ok(promtool) = tools::find("promtool").inspect_err(skip) else {
+        return Ok(());
+    };
+
+    let queries = dashboard_queries()?;
+    let mut cases = include_str!("manifests/savings.yaml").to_owned();
+    for (panel, metric) in [("CPU_PANEL", "saved_cpu"), ("MEMORY_PANEL", "saved_memory")] {
+        let query = queries.iter().find(|query| query.contains(metric));
+        cases = cases.replace(panel, &query.context(metric)?.replace("$namespace", ".*"));
+    }
+    let scratch = Scratch::new("savings")?;
+    let file = scratch.path().join("cases.yaml");
+    fs::write(&file, cases)?;
+
+    let mut command = Command::new(promtool);
+    command.args(["test", "rules"]).arg(file);
+    let limit = Duration::from_secs(300);
+    let (is_good, output) = process::run("promtool", &mut command, limit, scratch.path())?;
+    ensure!(is_good, "{output}");
     Ok(())
 }
 

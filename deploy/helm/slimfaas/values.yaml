@@ -31,6 +31,9 @@ functionHosts: []
 # Further names of the gateway, which no function can take. The hosts of `ingress` and `httpRoute` are added.
 allowedHosts: []
 
+# HTML that replaces the built-in waiting page (docs/guides/web-applications.md#waiting-page).
+waitingPageTemplate: ""
+
 service:
   # ClusterIP, NodePort or LoadBalancer.
   type: ClusterIP

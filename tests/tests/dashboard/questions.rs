@@ -56,6 +56,10 @@ fn shows_wakes_and_stops_a_group() -> Result<()> {
     browser.see("aside section", "Kept awake by wiki")?;
 
     drop(long_call);
+    browser.click(".groups button", "Keep awake…")?;
+    browser.click("dialog button", "Keep awake")?;
+    browser.see(".groups p", "Held awake for another")?;
+
     browser.click(".groups button", "Sleep group intranet")?;
     browser.see("tr.is-Asleep", "wiki")?;
     browser.see("tr.is-Asleep", "indexer")?;

@@ -17,8 +17,10 @@ mod databases;
 mod mesh;
 mod overlaps;
 mod policies;
+mod probes;
 mod releases;
 mod scaling;
+mod self_service;
 mod servers;
 mod shop;
 mod starts;
@@ -80,6 +82,7 @@ fn sleep_is_a_slow_restart() -> Result<()> {
         GroupScenario::new("hikari", starts::hikari_sleeps)
             .then_alone(starts::hikari_answers_the_first_request),
         GroupScenario::new("peer", starts::a_pod_may_ask_its_own_service),
+        GroupScenario::new("probes", probes::a_chain_answers_before_its_pods_are_ready),
         GroupScenario::new("circular", starts::circular_callers_sleep)
             .then_alone(starts::circular_waits_are_refused),
         GroupScenario::new(
@@ -91,6 +94,11 @@ fn sleep_is_a_slow_restart() -> Result<()> {
             .copies(overlaps::copies()?),
         GroupScenario::new("mesh", mesh::subsets_keep_the_group_up)
             .then_alone(mesh::denied_callers_get_no_answer),
+        GroupScenario::new(
+            "self-service",
+            self_service::a_developer_wakes_a_group_that_is_off,
+        )
+        .then_alone(self_service::a_hold_outlasts_the_gateways_and_expires),
         GroupScenario::new("helm", releases::helm_works_as_without_sleep),
         GroupScenario::new(
             "kubectl",
@@ -105,4 +113,11 @@ fn sleep_is_a_slow_restart() -> Result<()> {
         ),
     ];
     scenario::run("restarts", &LONG_WAKE_TIMEOUT, &scenarios)
+}
+
+#[test]
+#[ignore = "a benchmark that needs idle CPUs: cargo xtask test --soak"]
+fn wakes_are_compared_with_the_floor() -> Result<()> {
+    let scenarios = [GroupScenario::new("floor", probes::compare_with_the_floor)];
+    scenario::run("wakes", &[], &scenarios)
 }

@@ -95,7 +95,7 @@ fn a_call_starts_all_members_and_waits_for_the_slowest() -> Result<()> {
     let gate = dir.path().join("gate");
     let until_opened = format!("until [ -e {} ]; do sleep 0.1; done", gate.display());
     let gateway = start(&[
-        member("web", r#"SlimFaas/WaitingPage: "true","#),
+        member("web", ""),
         function("ledger", &until_opened, GROUP),
         function("other", "true", ""),
     ])?;
@@ -115,6 +115,24 @@ fn a_call_starts_all_members_and_waits_for_the_slowest() -> Result<()> {
     ensure!(waiting.answer()?.status == 200);
     ensure!(status(&gateway, "ledger")?["NumberReady"] == 1);
     ensure!(status(&gateway, "other")?["NumberRequested"] == 0);
+    Ok(())
+}
+
+#[test]
+fn browsers_get_the_waiting_page_of_the_installation() -> Result<()> {
+    let template = "<h1 class={{state}}>Acme: {{title}}</h1><progress {{progress}}>";
+    let gateway = Gateway::local_with(
+        &function("web", "exec sleep 600", GROUP),
+        &[("SlimFaas__WaitingPageTemplate", template)],
+    )?;
+    gateway.wait_until_ready()?;
+
+    let navigation = "GET /function/web/ HTTP/1.1\r\nHost: h\r\nAccept: text/html\r\n\r\n";
+    let page = client::request(gateway.address, navigation)?.text();
+
+    let expected = "<h1 class=starting>Acme: Starting the application</h1><progress >";
+    ensure!(page.starts_with(expected), "{page}");
+    ensure!(page.contains("location.reload()"), "{page}");
     Ok(())
 }
 
@@ -229,6 +247,10 @@ fn all_members_stop_after_the_longest_timeout_that_one_sets() -> Result<()> {
     ensure!(called_at.elapsed() >= Duration::from_secs(6));
     wait_for_replicas(&gateway, "worker", 0)?;
     wait_for_replicas(&gateway, "cache", 0)?;
+
+    // Local processes request nothing.
+    let savings = r#"slimfaas_group_saved_cpu_core_seconds_total{group="shop""#;
+    ensure!(gateway.get("/metrics")?.text().contains(savings));
     gateway.wait_for_metric("slimfaas_group_phase", &[r#"phase="Asleep""#], 1)
 }
 
@@ -327,4 +349,72 @@ fn a_pause_overrides_calls_and_the_timeout() -> Result<()> {
     ensure!(status(&gateway, "parked")?["NumberRequested"] == 0);
     ensure_fails(&gateway, "sleep pinned", "SlimFaas/Paused is Up")?;
     ensure_fails(&gateway, "wake parked", "SlimFaas/Paused is Stopped")
+}
+
+/// Returns a schedule that has this mode at all times.
+fn always(mode: &str) -> String {
+    let schedule = json!({"TimeZoneID": "UTC", "Periods": [{"Mode": mode}]});
+    format!("SlimFaas/Schedule: '{schedule}',")
+}
+
+fn post(gateway: &Gateway, path: &str) -> Result<u16> {
+    let request = format!("POST {path} HTTP/1.1\r\nHost: localhost\r\nContent-Length: 0\r\n\r\n");
+    Ok(client::request(gateway.address, &request)?.status)
+}
+
+#[test]
+fn only_a_person_wakes_a_group_that_is_off() -> Result<()> {
+    let gateway = start(&[member("web", ""), member("ledger", &always("Off"))])?;
+
+    let rejection = send_call(&gateway, "web")?.answer()?;
+    ensure!(rejection.status == 503 && rejection.text().contains("scheduled-off"));
+    ensure!(post(&gateway, "/wake-function/web?holdSeconds=60")? == 404);
+    ensure!(post(&gateway, "/wake-function/web")? == 204);
+    ensure!(post(&gateway, "/async-function/web/hello/you")? == 202);
+    wait_for(&gateway, "why web -ojson", "starts it. 1 request waits.")?;
+
+    run(&gateway, "wake shop")?;
+    wait_for(&gateway, "why shop", "Held awake for another")?;
+    ensure!(call(&gateway, "web")? == 200);
+
+    // A shorter hold replaces the first, and calls do not prolong it.
+    run(&gateway, "wake shop --for 2s --no-wait")?;
+    wait_until("the hold expires", LIMIT, || {
+        Ok(call(&gateway, "web")? == 503)
+    })?;
+    wait_for_replicas(&gateway, "web", 0)?;
+    wait_for_replicas(&gateway, "ledger", 0)
+}
+
+#[test]
+fn a_hold_wakes_a_dependency_that_is_off() -> Result<()> {
+    let dependent = format!("{} SlimFaas/DependsOn: ledger,", always("Off"));
+    let gateway = start(&[
+        function("web", "true", &dependent),
+        member("ledger", &(always("Off") + &timeout(1))),
+    ])?;
+
+    run(&gateway, "wake web --for 1h")?;
+    ensure!(call(&gateway, "web")? == 200);
+
+    run(&gateway, "sleep web")?;
+    wait_for_replicas(&gateway, "ledger", 0)
+}
+
+#[test]
+fn sleep_ends_a_hold_but_not_a_period() -> Result<()> {
+    let gateway = start(&[
+        member("web", &always("Awake")),
+        member("ledger", &timeout(0)),
+        function("other", "true", &timeout(0)),
+    ])?;
+
+    wait_for_replicas(&gateway, "ledger", 1)?;
+    wait_for(&gateway, "why shop", "Awake by its schedule")?;
+    ensure_fails(&gateway, "sleep shop", "SlimFaas/Schedule keeps it awake")?;
+
+    run(&gateway, "wake other --for 3h")?;
+    wait_for(&gateway, "why other", "Held awake for another")?;
+    run(&gateway, "sleep other")?;
+    wait_for_replicas(&gateway, "other", 0)
 }

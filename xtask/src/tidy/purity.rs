@@ -28,6 +28,7 @@ const IMPURE_PATHS: &[&str] = &[
 
 /// Data types that pure modules may use although they are defined beside impure code.
 const VALUES: &[&str] = &[
+    "slimfaas_kubernetes::readiness::InitialDelay",
     "slimfaas_kubernetes::readiness::ProbeResult",
     "slimfaas_kubernetes::readiness::ProbeState",
     "slimfaas_kubernetes::readiness::ProbeTarget",

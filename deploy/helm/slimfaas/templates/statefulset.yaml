@@ -107,6 +107,10 @@ spec:
             {{- with include "slimfaas.trustedProxies" . }}
             - {name: SlimFaas__TrustedProxies, value: {{ . | quote }}}
             {{- end }}
+            {{- with .Values.waitingPageTemplate }}
+            # Kubernetes expands $(NAME) in a value, unless the dollar sign is doubled.
+            - {name: SlimFaas__WaitingPageTemplate, value: {{ replace "$" "$$" . | quote }}}
+            {{- end }}
             {{- range .Values.extraEnv }}
             {{- if not (and (eq .name "SlimFaas__AllowedHosts") .value) }}
             {{- list . | toYaml | nindent 12 }}

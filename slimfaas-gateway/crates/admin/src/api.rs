@@ -5,7 +5,8 @@
 //! `openapi::gateway`.
 //!
 //! `token` authenticates operators, `access` and `audience` authorize requests, and `dashboard`
-//! guards the dashboard's port. Handlers share `state`, `blocking` and `message`.
+//! guards the dashboard's port. Handlers share `state`, `blocking` and `message`. `commands` serves
+//! `why`, `wake` and `sleep` to users who have no token.
 
 mod access;
 mod agents;
@@ -13,6 +14,7 @@ mod assets;
 mod audience;
 mod blocking;
 mod calls;
+mod commands;
 pub(crate) mod dashboard;
 mod dead_letters;
 mod debug;

@@ -4,12 +4,14 @@
 //! followers, so a change of leader loses nothing. `record` holds the history of one function,
 //! `explanation` derives its state, and `failures` diagnoses failed starts. `worker` records what
 //! has to be polled, `file` persists the history, and `views` converts it into the API's models.
-//! `group` derives the state of a group, and `sleep_time` adds up the time asleep.
+//! `group` derives the state of a group, `last_wake` explains the time of its last wake, and
+//! `sleep_time` adds up the time asleep.
 
 mod explanation;
 mod failures;
 mod file;
 mod group;
+mod last_wake;
 mod record;
 mod sleep_time;
 pub(crate) mod views;

@@ -7,6 +7,8 @@ use slimfaas_model::scaling::group::GroupPhase;
 use slimfaas_model::spec::Pause;
 use slimfaas_model::status::FunctionState;
 
+use crate::status::PhaseTiming;
+
 /// The response of `GET /status-group/{name}`, and an item of the status stream.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
@@ -39,6 +41,23 @@ pub struct GroupOverview {
     pub advice: Vec<String>,
     /// The members, sorted by name.
     pub members: Vec<MemberOverview>,
+    /// The members that the last wake has started, the slowest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub last_wake: Vec<MemberWake>,
+}
+
+/// The start of one member during a wake of its group.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "PascalCase")]
+pub struct MemberWake {
+    /// Name of the member.
+    pub member: String,
+    /// Time from the start of the first member until this one was ready.
+    pub milliseconds: f64,
+    /// The steps of that time, in order.
+    pub parts: Vec<PhaseTiming>,
+    /// The changes that would shorten it, in sentences.
+    pub advice: Vec<String>,
 }
 
 /// The use of a member, which keeps its group awake.

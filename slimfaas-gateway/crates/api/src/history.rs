@@ -7,6 +7,7 @@ use slimfaas_model::scaling::trigger::TriggerStatus;
 use slimfaas_model::status::{DeniedCaller, FunctionState, ProtectionStatus};
 
 use crate::group::GroupOverview;
+use crate::status::PhaseTiming;
 
 /// The response of `GET /status-function/{name}/history`, which `slimfaas why` prints.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -70,16 +71,6 @@ pub struct ColdStartTimings {
     pub gateway_milliseconds: f64,
     /// The phases, in order.
     pub parts: Vec<PhaseTiming>,
-}
-
-/// One phase of a cold start.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "PascalCase")]
-pub struct PhaseTiming {
-    /// Name of the phase, such as `listening`.
-    pub name: String,
-    /// Duration of the phase.
-    pub milliseconds: f64,
 }
 
 /// An event, with the number of its consecutive occurrences. The gateway's history file stores

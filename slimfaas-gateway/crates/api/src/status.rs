@@ -1,4 +1,4 @@
-//! The replica counts and problems of a function.
+//! The replica counts and problems of a function, and the phases of its start.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -46,4 +46,14 @@ pub struct FunctionStatus {
     /// Invalid annotations and unmet dependencies.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<Problem>,
+}
+
+/// One phase of a cold start, or of a member's wake.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "PascalCase")]
+pub struct PhaseTiming {
+    /// Name of the phase, such as `listening`.
+    pub name: String,
+    /// Duration of the phase.
+    pub milliseconds: f64,
 }

@@ -71,7 +71,13 @@ impl ClusterOptions {
 /// The gateway answered 404.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub(super) struct NotFound(String);
+pub(super) struct NotFound(pub(super) String);
+
+/// The place at which the options look for a gateway.
+pub(super) enum GatewayLocation {
+    Url(Uri),
+    Cluster(RemoteCluster),
+}
 
 /// The address of a gateway, and the token for it.
 pub(super) struct GatewayConnection {
@@ -96,17 +102,24 @@ impl GatewayOptions {
         LocalEndpoint::find()
     }
 
-    /// Connects to the first of these gateways: the one that `--namespace` or `--context` selects,
-    /// the one at `--url`, the local one, the one in the kubeconfig's cluster, or the one at the
-    /// default URL. On Kubernetes, `port_name` selects the pod's port.
+    /// Connects to the selected gateway. On Kubernetes, `port_name` selects the pod's port.
     pub(super) async fn connect_to(&self, port_name: &'static str) -> Result<GatewayConnection> {
+        match self.locate().await? {
+            GatewayLocation::Url(url) => self.connect_directly(url),
+            GatewayLocation::Cluster(cluster) => self.forward_port(&cluster, port_name).await,
+        }
+    }
+
+    /// Selects the first of these gateways: the one that `--namespace` or `--context` selects,
+    /// the one at `--url`, the local one, the one in the kubeconfig's cluster, or the one at the
+    /// default URL.
+    pub(super) async fn locate(&self) -> Result<GatewayLocation> {
         if self.cluster.is_given() {
-            let cluster = self.cluster.connect().await?;
-            return self.forward_port(cluster, port_name).await;
+            return Ok(GatewayLocation::Cluster(self.cluster.connect().await?));
         }
 
         if let Some(url) = self.url.clone().or_else(local_url) {
-            return self.connect_directly(url);
+            return Ok(GatewayLocation::Url(url));
         }
 
         // A command in a project's directory must not reach a cluster just because the local
@@ -118,14 +131,14 @@ impl GatewayOptions {
         );
 
         match self.cluster.connect().await {
-            Ok(cluster) => self.forward_port(cluster, port_name).await,
+            Ok(cluster) => Ok(GatewayLocation::Cluster(cluster)),
             // There is no usable kubeconfig.
-            Err(RemoteError::Config(_)) => self.connect_directly(Uri::from_static(DEFAULT_URL)),
+            Err(RemoteError::Config(_)) => Ok(GatewayLocation::Url(Uri::from_static(DEFAULT_URL))),
             Err(error) => Err(error.into()),
         }
     }
 
-    fn connect_directly(&self, url: Uri) -> Result<GatewayConnection> {
+    pub(super) fn connect_directly(&self, url: Uri) -> Result<GatewayConnection> {
         Ok(GatewayConnection {
             name: url.to_string(),
             token: token(self.token_file.as_deref(), &url)?,
@@ -135,9 +148,9 @@ impl GatewayOptions {
     }
 
     /// Forwards a free local port to the named port of a gateway's pod.
-    async fn forward_port(
+    pub(super) async fn forward_port(
         &self,
-        cluster: RemoteCluster,
+        cluster: &RemoteCluster,
         port_name: &'static str,
     ) -> Result<GatewayConnection> {
         let gateway = timeout(TIMEOUT, cluster.gateway())

@@ -5,7 +5,8 @@
 //! `connection` and `project`, parse its responses with `received`, and print with `output`, `why`
 //! and `exit`. Commands that run a gateway leave that to the binary's [`Launcher`].
 //!
-//! `cluster` reaches a Kubernetes cluster from outside, and `manifests` has the rules of `check`.
+//! `cluster` reaches a Kubernetes cluster from outside, and `mailbox` its gateways without the admin
+//! token. `manifests` has the rules of `check`.
 #![deny(missing_docs, clippy::missing_errors_doc)]
 
 mod check;
@@ -15,6 +16,7 @@ mod example;
 mod exit;
 mod launcher;
 mod local;
+mod mailbox;
 mod manifests;
 mod output;
 mod project;

@@ -3,9 +3,9 @@
 //! `functions` passes the objects through the gateway's own index and plan, so it reports what a
 //! gateway would. `placement` finds annotations that a gateway would not see, `installation`
 //! examines the gateways and agents, and `permissions` their RBAC. `groups` describes the effect of
-//! each group, and `relays` that of meshes and load balancers. All read the objects from
-//! `inventory`. Before them, `stream` parses manifests, and `schema` finds the objects that they
-//! could not read.
+//! each group, and `relays` that of meshes and load balancers. `network_policies` prints the
+//! policies that a closed namespace needs. All read the objects from `inventory`. Before them,
+//! `stream` parses manifests, and `schema` finds the objects that they could not read.
 
 mod finding;
 mod functions;
@@ -15,6 +15,7 @@ mod groups;
 mod installation;
 mod inventory;
 mod manifest;
+mod network_policies;
 mod permissions;
 mod placement;
 mod relays;

@@ -15,7 +15,7 @@ use clap::{Args, Subcommand};
 use self::function::LogArguments;
 use self::job::JobArguments;
 use self::queue::QueueArguments;
-use self::subject::{ScaleArguments, SubjectName};
+use self::subject::{ScaleArguments, SubjectName, WakeArguments};
 use crate::connection::GatewayOptions;
 use crate::output::{OutputOptions, note, print};
 
@@ -38,13 +38,17 @@ pub(super) enum RemoteCommand {
     Why(Remote<SubjectName>),
     /// Start a function or a group without calling it, and wait until it is ready.
     ///
-    /// A member wakes its whole group. This also withdraws a `slimfaas sleep`.
-    Wake(Remote<ScaleArguments>),
+    /// A member wakes its whole group. This also withdraws a `slimfaas sleep`. If its schedule has
+    /// turned it off, it stays awake for an hour, unless you pass --for or --until.
+    ///
+    /// On Kubernetes, wake, sleep and why need only the role edit in the subject's namespace, as in
+    /// `slimfaas wake staging --for 3h --namespace staging`.
+    Wake(Remote<WakeArguments>),
     /// Stop a function or a group as soon as it is unused, and wait until it sleeps.
     ///
-    /// This skips the inactivity timeout, and interrupts no request. It expires after 5 minutes of
-    /// continued use. A member stands for its whole group. The next call wakes it again; to prevent
-    /// that, annotate it with SlimFaas/Paused=Stopped.
+    /// This ends a `wake --for`, skips the inactivity timeout, and interrupts no request. It expires
+    /// after 5 minutes of continued use. A member stands for its whole group. The next call wakes it
+    /// again; to prevent that, annotate it with SlimFaas/Paused=Stopped.
     Sleep(Remote<ScaleArguments>),
     /// Print the output of a function's replica.
     Logs(Remote<LogArguments>),
@@ -71,16 +75,13 @@ pub(super) async fn run(command: RemoteCommand) -> Result<()> {
             overview::list_functions(&gateway, &remote.output).await
         }
         RemoteCommand::Why(remote) => {
-            let gateway = remote.gateway.connect().await?;
-            subject::explain(&remote.arguments, &gateway, &remote.output).await
+            subject::explain(&remote.arguments, &remote.gateway, &remote.output).await
         }
         RemoteCommand::Wake(remote) => {
-            let gateway = remote.gateway.connect().await?;
-            subject::wake(&remote.arguments, &gateway, &remote.output).await
+            subject::wake(&remote.arguments, &remote.gateway, &remote.output).await
         }
         RemoteCommand::Sleep(remote) => {
-            let gateway = remote.gateway.connect().await?;
-            subject::sleep(&remote.arguments, &gateway, &remote.output).await
+            subject::sleep(&remote.arguments, &remote.gateway, &remote.output).await
         }
         RemoteCommand::Logs(remote) => {
             let gateway = remote.gateway.connect().await?;

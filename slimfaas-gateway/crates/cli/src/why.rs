@@ -4,7 +4,7 @@
 use std::io::{self, IsTerminal};
 use std::time::Duration;
 
-use slimfaas_api::group::GroupOverview;
+use slimfaas_api::group::{GroupOverview, MemberWake};
 use slimfaas_api::history::{ColdStartTimings, FunctionHistory, HistoryEntry};
 use slimfaas_model::scaling::trigger::TriggerStatus;
 use slimfaas_model::status::{DeniedCaller, FunctionState};
@@ -18,6 +18,9 @@ const ITEMS_MAX: usize = 12;
 
 /// Width of the cold start chart, in columns.
 const CHART_WIDTH: usize = 40;
+
+/// Shortest step of a wake that is shown, in milliseconds.
+const STEP_MILLIS_MIN: f64 = 50.0;
 
 const INDENT: &str = "  ";
 
@@ -141,7 +144,32 @@ impl WhyPage {
             self.push_title(&member.name, member.state, &label);
             wrap(&member.reason, &INDENT.repeat(2), &mut self.text);
         }
+        self.push_last_wake(&group.last_wake);
         self.push_advice(&group.advice);
+    }
+
+    fn push_last_wake(&mut self, wakes: &[MemberWake]) {
+        let Some(slowest) = wakes.first() else { return };
+        let total = format_millis(slowest.milliseconds);
+        self.push_heading(&format!("Last wake: {total}"));
+
+        for wake in wakes {
+            let mut line = format!("{} after {}", wake.member, format_millis(wake.milliseconds));
+            let steps: Vec<_> = wake
+                .parts
+                .iter()
+                .filter(|step| step.milliseconds >= STEP_MILLIS_MIN)
+                .map(|step| format!("{} {}", step.name, format_millis(step.milliseconds)))
+                .collect();
+            if !steps.is_empty() {
+                line += &format!(": {}", steps.join(", "));
+            }
+
+            self.push_paragraph(&line);
+            for advice in &wake.advice {
+                wrap(advice, &INDENT.repeat(2), &mut self.text);
+            }
+        }
     }
 
     fn push_advice(&mut self, advice: &[String]) {
@@ -260,7 +288,8 @@ fn format_millis(ms: f64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use slimfaas_api::history::{HistoryKind, PhaseTiming};
+    use slimfaas_api::history::HistoryKind;
+    use slimfaas_api::status::PhaseTiming;
 
     use super::*;
 
@@ -304,6 +333,26 @@ mod tests {
             details: None,
         };
         vec![scaled, failed]
+    }
+
+    #[test]
+    fn last_wake_shows_the_steps_that_took_time() {
+        let mut page = WhyPage::new();
+        page.push_last_wake(&[MemberWake {
+            member: "db".to_owned(),
+            milliseconds: 9901.0,
+            parts: vec![
+                phase("postponed", 1.0),
+                phase("pod", 900.0),
+                phase("kubelet", 9000.0),
+            ],
+            advice: vec!["Lower periodSeconds.".to_owned()],
+        }]);
+
+        assert_eq!(
+            page.text,
+            "\nLast wake: 9.9 s\n  db after 9.9 s: pod 900 ms, kubelet 9.0 s\n    Lower periodSeconds.\n"
+        );
     }
 
     #[test]

@@ -1,8 +1,9 @@
 //! Parses and validates the configuration of the gateway, its functions and its jobs.
 //!
 //! Start with [`Config`], which [`mod@env`] loads from environment variables. [`annotations`]
-//! parses the settings of functions, and [`jobs`] those of jobs. [`fixed_functions`], [`otlp`] and
-//! [`url_template`] cover individual options. [`plural`] formats counts for all messages.
+//! parses the settings of functions, and [`jobs`] those of jobs. [`fixed_functions`], [`otlp`],
+//! [`url_template`] and [`waiting_page`] cover individual options. [`plural`] formats counts for
+//! all messages.
 //!
 //! The tables in `env` and `annotations` also generate `docs/reference/configuration.md` and
 //! `docs/reference/annotations.md`.
@@ -20,6 +21,7 @@ mod settings;
 pub mod suggest;
 mod text;
 pub mod url_template;
+pub mod waiting_page;
 
 pub use crate::event_targets::{EventTarget, EventTargetError};
 pub use crate::settings::{

@@ -59,6 +59,9 @@ pub struct Config {
     pub allowed_hosts: Vec<String>,
     /// Domains whose host names belong to functions, in lower case.
     pub function_domains: Vec<String>,
+    /// Template that replaces the built-in waiting page. It is too long for the log.
+    #[serde(skip)]
+    pub waiting_page: Option<String>,
     /// Template of a function's address (`{pod_ip}`, `{pod_port}`, `{pod_port_N}`,
     /// `{function_name}`, `{namespace}`).
     pub base_function_url: String,

@@ -9,7 +9,8 @@
 //!    - [`workload`], for the table of [`kinds`], with [`autoscalers`] and disruption [`budgets`];
 //!    - [`pod`], with its [`pod_spec`], its [`mesh`], and the [`failure`] of its start;
 //!    - [`services`], [`ingress`], [`destination_rule`] and [`network_policy`];
-//!    - [`installation`], for the ServiceAccounts of gateways.
+//!    - [`installation`], for the ServiceAccounts of gateways;
+//!    - [`mailbox`], for the commands of users who cannot reach the gateways.
 //!
 //! [`object`] identifies objects and their owners. [`fixtures`] has objects for tests.
 #![deny(missing_docs, clippy::missing_errors_doc)]
@@ -25,6 +26,7 @@ pub mod fixtures;
 pub mod ingress;
 pub mod installation;
 pub mod kinds;
+pub mod mailbox;
 pub mod mesh;
 pub mod namespaces;
 pub mod network_policy;

@@ -1,14 +1,18 @@
 //! Implements the traits by which the gateway scales functions and identifies callers.
 //!
 //! `scale` changes replicas, and `victims` chooses the pods that a scale-down removes. `job_runner`
-//! creates the Jobs of runs, and `logs` streams the logs of pods.
+//! creates the Jobs of runs, and `logs` streams the logs of pods. `holds` stores the holds of
+//! `slimfaas wake`, and `commands` serves users who cannot reach the gateways.
 
+mod commands;
+mod holds;
 mod job_runner;
 mod logs;
 mod scale;
 mod victims;
 
 use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -20,7 +24,9 @@ use slimfaas_model::failure::StartFailure;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::spec::Dependency;
 use slimfaas_orchestrator::logs::{LogError, LogStream, ReplicaLog};
-use slimfaas_orchestrator::{Orchestrator, OrchestratorFuture, RemovalOrder, ScaleError, Scaling};
+use slimfaas_orchestrator::{
+    CommandHandler, Orchestrator, OrchestratorFuture, RemovalOrder, ScaleError, Scaling,
+};
 use slimfaas_platform::clock;
 use slimfaas_platform::clock::Tick;
 use slimfaas_platform::metrics::Instruments;
@@ -33,6 +39,21 @@ use crate::state::KubeOrchestrator;
 impl Orchestrator for KubeOrchestrator {
     fn scale<'a>(&'a self, scaling: &'a Scaling) -> OrchestratorFuture<'a, Result<(), ScaleError>> {
         Box::pin(self.patch_scale(scaling))
+    }
+
+    fn set_hold<'a>(
+        &'a self,
+        members: &'a [Arc<Function>],
+        until: Option<i64>,
+    ) -> OrchestratorFuture<'a, Result<(), ScaleError>> {
+        Box::pin(self.record_hold(members, until))
+    }
+
+    fn serve_commands<'a>(
+        &'a self,
+        handler: &'a dyn CommandHandler,
+    ) -> OrchestratorFuture<'a, Infallible> {
+        Box::pin(self.serve_mailboxes(handler))
     }
 
     fn removal_order(&self, function: &Function, scaling: &Scaling) -> Option<RemovalOrder> {
@@ -112,6 +133,12 @@ impl Orchestrator for KubeOrchestrator {
                     |transport| transport.streams(),
                 );
         }
+
+        instruments.observe(Arc::clone(&self.commands_run)).total(
+            "slimfaas_mailbox_commands_total",
+            "Commands that users without the admin token have sent through their namespace.",
+            |commands| commands.load(Ordering::Relaxed),
+        );
 
         let failures = Arc::clone(&self.watch_failures);
         instruments.observe(failures).total(

@@ -38,6 +38,13 @@ pub(crate) struct ProbeTarget {
     pub(crate) checks: Option<Vec<ReadinessCheck>>,
 }
 
+/// The treatment of `initialDelaySeconds`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum InitialDelay {
+    Observe,
+    Skip,
+}
+
 /// The probe result for one instance of a pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ProbeResult {
@@ -49,6 +56,8 @@ pub(crate) struct ProbeResult {
 /// The state of a pod whose port has accepted a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ProbeState {
+    /// The next probe waits for its `initialDelaySeconds`.
+    Delayed,
     /// The startup and readiness probes have not passed yet, or no longer pass.
     Unready,
     /// The startup and readiness probes succeed.
@@ -91,8 +100,14 @@ impl RunningProbes {
         }
     }
 
-    /// Starts the probes of `wanted` and cancels the function's other probes.
-    pub(crate) fn reconcile(&mut self, function: &FunctionId, wanted: Vec<ProbeTarget>) {
+    /// Starts the probes of `wanted` and cancels the function's other probes. `delay` applies only
+    /// to new probes, so that a pod that already serves is not delayed again.
+    pub(crate) fn reconcile(
+        &mut self,
+        function: &FunctionId,
+        wanted: Vec<ProbeTarget>,
+        delay: InitialDelay,
+    ) {
         let mut former = self.by_function.remove(function).unwrap_or_default();
 
         for target in wanted {
@@ -100,9 +115,9 @@ impl RunningProbes {
                 Some(running) if running.target == target => running,
                 Some(outdated) => {
                     outdated.task.abort();
-                    self.start(target)
+                    self.start(target, delay)
                 }
-                None => self.start(target),
+                None => self.start(target, delay),
             };
             let probes = self.by_function.entry(function.clone()).or_default();
             probes.insert(Uid::clone(&probe.target.uid), probe);
@@ -113,8 +128,8 @@ impl RunningProbes {
         }
     }
 
-    fn start(&mut self, target: ProbeTarget) -> RunningProbe {
-        let probing = probe_pod(target.clone(), self.results.clone());
+    fn start(&mut self, target: ProbeTarget, delay: InitialDelay) -> RunningProbe {
+        let probing = probe_pod(target.clone(), delay, self.results.clone());
         let task = self.tasks.spawn(probing);
         RunningProbe { target, task }
     }
@@ -131,7 +146,7 @@ impl RunningProbes {
 
 /// Probes a running pod and reports each step. Drop the future when the kubelet takes over or the
 /// pod ends.
-async fn probe_pod(pod: ProbeTarget, results: ResultSender) {
+async fn probe_pod(pod: ProbeTarget, delay: InitialDelay, results: ResultSender) {
     // The container started before this instant, so initial delays are never cut short.
     let probing_since = clock::now();
 
@@ -147,8 +162,12 @@ async fn probe_pod(pod: ProbeTarget, results: ResultSender) {
     // If the gateway cannot run the pod's checks, only the kubelet can report it as ready.
     let Some(checks) = &pod.checks else { return };
     for check in checks {
-        if let Some(remaining_delay) = check.initial_delay.checked_sub(probing_since.elapsed()) {
+        let remaining_delay = check.initial_delay.saturating_sub(probing_since.elapsed());
+        if delay == InitialDelay::Observe && !remaining_delay.is_zero() {
+            let state = ProbeState::Delayed;
+            pod.report(&results, ProbeResult { state, ..listening });
             tokio::time::sleep(remaining_delay).await;
+            pod.report(&results, listening);
         }
         let (address, probe) = pod.probe_for(check);
         until_ready(&address, &probe).await;
@@ -209,5 +228,43 @@ async fn until_ready(address: &Address, probe: &Probe) {
     };
     while let Err(error) = wait_ready(address, probe, policy).await {
         tracing::warn!(%address, %error, "pod is still not ready");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_initial_delay_holds_unless_it_is_skipped() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        let target = ProbeTarget {
+            uid: "a".into(),
+            total_restarts: 0,
+            ip: address.ip(),
+            port: address.port(),
+            checks: Some(vec![ReadinessCheck {
+                port: address.port(),
+                path: None,
+                initial_delay: ROUND,
+            }]),
+        };
+
+        for (delay, outcome) in [
+            (InitialDelay::Observe, ProbeState::Delayed),
+            (InitialDelay::Skip, ProbeState::Ready),
+        ] {
+            let (sender, mut results) = mpsc::unbounded_channel();
+            let mut probes = RunningProbes::new(sender);
+            let id = FunctionId::new("shop", "web");
+            probes.reconcile(&id, vec![target.clone()], delay);
+            probes.reconcile(&id, vec![target.clone()], InitialDelay::Observe);
+
+            for expected in [ProbeState::Unready, outcome] {
+                let (_, result) = results.recv().await.unwrap();
+                assert_eq!(result.state, expected);
+            }
+        }
     }
 }

@@ -130,6 +130,7 @@ impl SleepObject {
             uid: self.uid.to_string(),
             template,
             sleep: Some(sleep),
+            held_until: self.record.as_ref().and_then(|record| record.held_until),
         }
     }
 
@@ -238,6 +239,7 @@ pub(crate) fn decide_update(
         uid: workload.uid.to_string(),
         template: None,
         sleep: None,
+        held_until: None,
     });
 
     if let Some(sleep) = current_sleep(workload, spec) {

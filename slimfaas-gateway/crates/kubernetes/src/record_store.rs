@@ -12,7 +12,7 @@ use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
 use parking_lot::Mutex;
 use serde_json::json;
 use slimfaas_kube_objects::api::Api;
-use slimfaas_kube_objects::client::{RequestError, UNPROCESSABLE};
+use slimfaas_kube_objects::client::{CONFLICT, RequestError, UNPROCESSABLE};
 use slimfaas_kube_objects::object::{FIELD_MANAGER, NAME_MAX};
 use slimfaas_kube_objects::workload::Workload;
 use slimfaas_kube_objects::workload::record::{ObjectRecord, RECORDS};
@@ -20,6 +20,9 @@ use tokio::sync::oneshot;
 
 use crate::index::gateways::is_marked_for;
 use crate::uninstall_marker;
+
+/// Repetitions of a write after a conflict. Each command in the mailbox changes the ConfigMap too.
+const CONFLICT_RETRIES: usize = 3;
 
 /// Replaces one record, if it is still the expected one. `None` stands for no record.
 pub(crate) struct RecordSwap {
@@ -98,7 +101,15 @@ impl SwapQueue {
         batch.retain(|waiting| !waiting.result.is_closed());
 
         let all: Vec<_> = batch.iter().flat_map(|waiting| &waiting.swaps).collect();
-        let stored = write(client, namespace, &all).await;
+        let mut stored = write(client, namespace, &all).await;
+        for _ in 0..CONFLICT_RETRIES {
+            if stored
+                .as_ref()
+                .is_err_and(|error| error.code() == Some(CONFLICT))
+            {
+                stored = write(client, namespace, &all).await;
+            }
+        }
 
         for WaitingSwaps { swaps, result } in batch {
             let outcome = match &stored {

@@ -622,7 +622,10 @@ fn replicas_when_awake(function: &Function) -> u32 {
 
 fn last_use(function: &Function, now: Tick) -> Tick {
     let live = &function.live;
-    if function.usage(now).has_requests() || live.decision().wants_replicas() {
+    let decision = live.decision();
+    if decision.is_off() && !decision.wants_replicas() {
+        Tick::NEVER
+    } else if function.usage(now).has_requests() || decision.wants_replicas() {
         now
     } else {
         live.calls.total().last_call

@@ -25,7 +25,7 @@ use slimfaas_model::plan::{AgentSupport, ServiceSupport};
 use slimfaas_platform::clock::Instant;
 use slimfaas_registry::Registry;
 use slimfaas_registry::listing::Listing;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use self::switch_inbox::SwitchInbox;
 use crate::events;
@@ -97,6 +97,10 @@ pub struct KubeOrchestrator {
     pub(crate) jobs: KubeJobs,
     pub(crate) switches: SwitchInbox,
     pub(crate) records: Arc<RecordStore>,
+    /// Notified when a watch shows a command in the mailbox of a namespace.
+    pub(crate) command_seen: Notify,
+    /// Number of such commands that this gateway has run.
+    pub(crate) commands_run: Arc<AtomicU64>,
     index: Mutex<Index>,
     /// The workload that runs the gateways, once this gateway's pod was found.
     pub(crate) gateway_workload: OnceLock<PodOwner>,
@@ -151,6 +155,8 @@ impl KubeOrchestrator {
             event_sender,
             switches: SwitchInbox::default(),
             records: Arc::default(),
+            command_seen: Notify::new(),
+            commands_run: Arc::default(),
             index: Mutex::new(index),
             gateway_workload: OnceLock::new(),
             lease_expiry: watch::Sender::new(None),

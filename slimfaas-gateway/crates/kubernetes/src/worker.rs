@@ -419,6 +419,9 @@ impl KubeWorker {
                 self.unpublished.add(affected);
             }
             Change::Records(records) => {
+                if records.has_commands {
+                    self.kube.command_seen.notify_one();
+                }
                 let affected = self.kube.index().put_records(records);
                 self.unpublished.functions.extend(affected);
             }
@@ -736,13 +739,14 @@ impl KubeWorker {
         let plan = index.plan(id);
         let resources = index.replicas(id).resources();
         let probe_targets = index.replicas(id).probe_targets();
+        let initial_delay = index.replicas(id).initial_delay();
         drop(index);
 
         if let Some(plan) = plan {
             self.kube.registry.set_plan(id, plan);
         }
         self.kube.registry.set_resources(id, resources);
-        self.probes.reconcile(id, probe_targets);
+        self.probes.reconcile(id, probe_targets, initial_delay);
     }
 
     fn leadership_changed(&mut self) {

@@ -46,6 +46,8 @@ pub(crate) struct SupervisedFunction {
     is_removed: bool,
     requested: u32,
     history: TemplateHistory,
+    /// End of the latest hold, in Unix seconds.
+    pub(crate) held_until: Option<i64>,
     /// The replicas, oldest first.
     replicas: Vec<ReplicaState>,
 }
@@ -113,6 +115,7 @@ impl LocalFunction {
             created,
             is_removed: false,
             history: TemplateHistory::NeverReady,
+            held_until: None,
             replicas: Vec::new(),
         };
 
@@ -333,6 +336,7 @@ impl SupervisedFunction {
             autoscaler: None,
             workload: WorkloadState {
                 history: self.history,
+                held_until: self.held_until,
                 ..WorkloadState::default()
             },
             pods: pods.collect(),

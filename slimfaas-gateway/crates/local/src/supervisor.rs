@@ -453,6 +453,23 @@ impl Orchestrator for LocalOrchestrator {
         })
     }
 
+    /// The hold ends with the gateway, as the processes do.
+    fn set_hold<'a>(
+        &'a self,
+        members: &'a [Arc<Function>],
+        until: Option<i64>,
+    ) -> OrchestratorFuture<'a, Result<(), ScaleError>> {
+        for function in members
+            .iter()
+            .filter_map(|member| self.function(&member.id))
+        {
+            let mut state = function.lock();
+            state.held_until = until;
+            self.publish(&function.id, &state);
+        }
+        Box::pin(std::future::ready(Ok(())))
+    }
+
     /// Without survivors there is nothing to choose, and each replica drains before it stops.
     fn removal_order(&self, _function: &Function, scaling: &Scaling) -> Option<RemovalOrder> {
         if scaling.to == 0 {

@@ -121,6 +121,13 @@ impl FunctionServices {
             .any(|service| service.state == ServiceState::Direct)
     }
 
+    /// Returns whether the Service of this name is in the state [`ServiceState::Waking`].
+    pub fn is_waking(&self, name: &str) -> bool {
+        self.all
+            .iter()
+            .any(|service| service.name == name && service.state == ServiceState::Waking)
+    }
+
     /// Returns whether a Service alternates between the pods and the gateways.
     pub fn is_switched(&self) -> bool {
         self.all

@@ -33,6 +33,8 @@ pub struct FunctionSpec {
     pub is_disposable: bool,
     /// Time that a pod gets to finish its work before sleep. `None`: the default of its role.
     pub drain_time: Option<Duration>,
+    /// The gateway's probes ignore `initialDelaySeconds` while the workload has no ready pod.
+    pub skips_initial_delay: bool,
     /// Replicas that keep running while the function is idle.
     pub replicas_min: u32,
     /// Replicas after waking from zero. Dependents wait for as many.
@@ -381,6 +383,7 @@ impl Default for FunctionSpec {
             group: None,
             is_disposable: false,
             drain_time: None,
+            skips_initial_delay: false,
             freeze_for: None,
             releases_requests: false,
             wakes_with_any: false,

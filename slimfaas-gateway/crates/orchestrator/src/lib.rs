@@ -8,4 +8,6 @@ pub mod probe;
 mod scaling;
 pub mod seen_runs;
 
-pub use scaling::{Orchestrator, OrchestratorFuture, RemovalOrder, ScaleError, Scaling};
+pub use scaling::{
+    CommandHandler, Orchestrator, OrchestratorFuture, RemovalOrder, ScaleError, Scaling,
+};

@@ -1,6 +1,7 @@
 //! The [`Orchestrator`] trait, with the requests and errors of scaling.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
@@ -14,11 +15,35 @@ use crate::logs::{LogError, LogStream, ReplicaLog};
 /// A boxed future of an [`Orchestrator`]'s method; none of them is on a request's path.
 pub type OrchestratorFuture<'a, T> = BoxFuture<'a, T>;
 
+/// Runs the commands that the users of a namespace send through the orchestrator.
+pub trait CommandHandler: Sync {
+    /// Returns the reply to `command`, whose sender is authorized for `namespace` and no other.
+    fn answer<'a>(&'a self, namespace: &'a str, command: &'a str) -> BoxFuture<'a, String>;
+}
+
 /// A source of functions that can also scale them.
 pub trait Orchestrator: Send + Sync + 'static {
     /// Requests a number of replicas. Returns once the orchestrator has accepted it and the
     /// registry shows it, not once they run.
     fn scale<'a>(&'a self, scaling: &'a Scaling) -> OrchestratorFuture<'a, Result<(), ScaleError>>;
+
+    /// Stores the end of a hold on `members` of one namespace, in Unix seconds, so that it outlasts
+    /// the gateways. `None` ends the hold. The registry shows the result a moment later.
+    fn set_hold<'a>(
+        &'a self,
+        _members: &'a [Arc<Function>],
+        _until: Option<i64>,
+    ) -> OrchestratorFuture<'a, Result<(), ScaleError>> {
+        Box::pin(std::future::ready(Err(ScaleError::Unsupported)))
+    }
+
+    /// Passes the commands of users who cannot reach the gateways to `handler`, until it is dropped.
+    fn serve_commands<'a>(
+        &'a self,
+        _handler: &'a dyn CommandHandler,
+    ) -> OrchestratorFuture<'a, Infallible> {
+        Box::pin(std::future::pending())
+    }
 
     /// Returns which pods a scale-down would remove, so that the scaler can drain them first.
     /// `None`: they need no drain by the scaler.

@@ -198,7 +198,13 @@ fn qualifies_for_fast_path(
 /// function.
 fn needs_web_stages(request: &FastPathRequest, function: &Function) -> bool {
     let spec = &function.spec.web;
-    if !spec.affinity.is_empty() || waiting_page::applies(function) {
+    if !spec.affinity.is_empty() {
+        return true;
+    }
+
+    // A browser may get the waiting page, or a redirect to the function's root.
+    let may_answer_browser = waiting_page::applies(function) || request.lacks_slash();
+    if may_answer_browser && request.header("accept").is_some_and(web::accepts_html) {
         return true;
     }
 
@@ -208,9 +214,7 @@ fn needs_web_stages(request: &FastPathRequest, function: &Function) -> bool {
         || request.call().path,
         || request.header("user-agent"),
     );
-    let may_be_redirected =
-        request.lacks_slash() && request.header("accept").is_some_and(web::accepts_html);
-    monitor_reason.is_some() || may_be_redirected
+    monitor_reason.is_some()
 }
 
 /// Authorizes the call if that needs no waiting. All rejections go through hyper, so that response

@@ -199,6 +199,9 @@ pub enum Rejection {
     /// An operator has stopped the function.
     #[error("the function is stopped: remove the annotation SlimFaas/Paused to resume it")]
     Paused,
+    /// The function's schedule lets no call wake it at this time.
+    #[error("the application is off by its schedule: its owner can start it with `slimfaas wake`")]
+    ScheduledOff,
     /// No slot of the function became free in time.
     #[error("the function's concurrency limit was reached for {after:?}")]
     SlotTimeout {
@@ -365,6 +368,7 @@ impl Rejection {
             Self::StartFailed => "start-failed",
             Self::CircularWait => "circular-wait",
             Self::Paused => "paused",
+            Self::ScheduledOff => "scheduled-off",
             Self::SlotTimeout { .. } => "slot-timeout",
             Self::QueueFull { .. } | Self::StoreFull(_) => "queue-full",
             Self::InvalidEvent(_) => "invalid-event",
@@ -405,6 +409,7 @@ impl Rejection {
             | Self::StartFailed
             | Self::CircularWait
             | Self::Paused
+            | Self::ScheduledOff
             | Self::SlotTimeout { .. }
             | Self::BuffersFull
             | Self::QueueUnavailable
@@ -451,6 +456,7 @@ impl Rejection {
             | Self::InvalidEvent(_)
             | Self::UnsupportedEventFormat(_)
             | Self::Paused
+            | Self::ScheduledOff
             | Self::CircularWait
             | Self::TooManyViewers { .. } => Side::Client,
             Self::TooManyWaiting { .. }
@@ -510,7 +516,7 @@ impl Rejection {
             | Self::ResponseTimeout { .. }
             | Self::CircularWait
             | Self::ResponseFailed => Some(TRANSIENT_RETRY_SECS),
-            Self::StartFailed | Self::Paused => Some(START_FAILED_RETRY_SECS),
+            Self::StartFailed | Self::Paused | Self::ScheduledOff => Some(START_FAILED_RETRY_SECS),
             Self::StorageFull => Some(STORAGE_FULL_RETRY_SECS),
         }
     }

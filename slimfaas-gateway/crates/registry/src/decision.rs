@@ -8,6 +8,7 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::scaling::autoscaler::Autoscaler;
 use slimfaas_model::scaling::freeze::MayFreeze;
 use slimfaas_model::scaling::group::GroupPhase;
+use slimfaas_model::scaling::schedule::{CalendarState, WakeMode};
 use slimfaas_model::spec::{Dependency, Pause};
 
 /// Wanted replicas of one function.
@@ -36,6 +37,8 @@ pub struct Decision {
     pub demand: Option<(u32, DemandSummary)>,
     /// The schedule's replacement for `ReplicasMin`, if one applied.
     pub scheduled_min: Option<u32>,
+    /// The mode that a schedule or a hold gives the function and its group.
+    pub calendar: CalendarState,
     /// The requests that must wait, even if replicas are ready.
     pub hold: RequestHold,
     /// The state of the function's group, which all its members share.
@@ -55,6 +58,20 @@ impl Decision {
     /// Returns whether the function should have at least one replica.
     pub fn wants_replicas(&self) -> bool {
         self.replicas > 0
+    }
+
+    /// Returns whether new calls are rejected, since an `Off` period stops the function.
+    pub fn is_off(&self) -> bool {
+        if self.calendar.mode != WakeMode::Off {
+            return false;
+        }
+        let Some(group) = &self.group else {
+            return !self.wants_replicas() || self.reason == Reason::FinishingCalls;
+        };
+        match &group.kept_up_by {
+            Some(member) => member.reason == Reason::FinishingCalls,
+            None => matches!(group.phase, GroupPhase::Stopping | GroupPhase::Asleep),
+        }
     }
 
     /// Returns the replicas that the demand rule recommends; zero if it has not run.
@@ -113,6 +130,14 @@ pub enum Reason {
     Call,
     /// A scheduled wake-up occurred within the inactivity timeout.
     Schedule,
+    /// The schedule keeps the function awake at this time.
+    ScheduledAwake,
+    /// The function is not needed, since its schedule ignores calls at this time.
+    ScheduledOff,
+    /// An `Off` period has begun, and the queued calls that were running have to end first.
+    FinishingCalls,
+    /// A person keeps the function awake for a time.
+    Held,
     /// A function that depends on it has requests, or waits to start.
     DependentWaiting(FunctionId),
     /// A function that depends on it was used within this one's inactivity timeout.

@@ -103,7 +103,14 @@ impl Entry {
         self.replace_endpoints(&ready_endpoints, retired);
         let uncordoned = self.apply_cordon(&ready_endpoints, retired);
 
-        self.build_function(ready_endpoints, uncordoned)
+        let function = self.build_function(ready_endpoints, uncordoned);
+        let wake_timer = &self.live.wake_timer;
+        if function.replicas_requested == 0 {
+            wake_timer.record_stop(clock::now());
+        } else {
+            wake_timer.record_step(function.wake_step(), clock::now());
+        }
+        function
     }
 
     fn build_function(

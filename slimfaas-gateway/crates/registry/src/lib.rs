@@ -13,6 +13,8 @@
 //! - [`usage`] and [`decision`]: the input and the output of the scaler;
 //! - [`cordon`]: the pods that get no new requests before a scale-down;
 //! - [`calls`], [`stats`], [`start`] and [`deliveries`]: the counters of the data path;
+//! - [`savings`]: the requests that groups have saved over time;
+//! - [`wake_timer`]: the duration of each step of a wake;
 //! - [`agents`]: the reports of node agents;
 //! - [`waits`]: the functions whose connections to others are held;
 //! - [`wake`]: the trait that the scaler implements.
@@ -32,12 +34,14 @@ pub mod metrics;
 pub mod pod;
 mod reachability;
 mod registry;
+pub mod savings;
 pub mod start;
 pub mod stats;
 pub mod usage;
 pub mod view;
 pub mod waits;
 pub mod wake;
+pub mod wake_timer;
 
 pub use caller::{CallerIndex, IdentityIndex, PolicyQuery, PolicyVerdict};
 pub use entry::FunctionReport;

@@ -27,6 +27,7 @@ use crate::start::StartTrace;
 use crate::stats::FunctionStats;
 use crate::usage::QueueCounts;
 use crate::waits::WaitTargets;
+use crate::wake_timer::WakeTimer;
 
 /// The changing state of one function.
 #[derive(Default)]
@@ -39,6 +40,8 @@ pub struct Live {
     pub stats: FunctionStats,
     /// The current and the latest cold start.
     pub start: StartTrace,
+    /// The steps of the current and the latest wake.
+    pub wake_timer: WakeTimer,
     /// The functions for which its starting pods wait, at any gateway.
     pub awaited_by_start: WaitTargets,
     /// Traffic that does not use the gateway's routes.
@@ -73,10 +76,14 @@ impl Live {
     /// Replaces the scaler's decision.
     pub fn publish_decision(&self, decision: Decision) {
         let may_freeze = decision.may_freeze;
+        let is_off = decision.is_off();
         let previous = std::mem::replace(&mut *self.decision.lock(), Arc::new(decision));
 
         if previous.may_freeze != may_freeze {
             self.freezing.permission_changed(may_freeze);
+        }
+        if is_off && !previous.is_off() {
+            self.wake_waiters();
         }
     }
 

@@ -18,6 +18,7 @@ use slimfaas_platform::metrics::{
 
 use crate::agents::direct::DirectTraffic;
 use crate::registry::Registry;
+use crate::savings::{GroupSavings, Savings};
 use crate::view::{Function, View};
 
 /// Most functions for which the counters and histograms of calls exist before the first call.
@@ -58,22 +59,28 @@ fn unlisted_namespaces(registry: &Arc<Registry>, series: &Series<'_>) {
 }
 
 fn register_groups(instruments: &Instruments, registry: &Arc<Registry>) {
+    instruments.observe(Arc::clone(registry)).amount(
+        "slimfaas_group_phase",
+        "1 for the present phase of the group.",
+        group_phases,
+    );
+}
+
+/// Declares the counters of the requests that groups have saved.
+pub fn register_savings(instruments: &Instruments, savings: &Arc<Savings>) {
     instruments
-        .observe(Arc::clone(registry))
-        .amount(
-            "slimfaas_group_phase",
-            "1 for the present phase of the group.",
-            group_phases,
+        .per_workload()
+        .observe(Arc::clone(savings))
+        .counter(
+            "slimfaas_group_saved_cpu_core_seconds_total",
+            "CPU requests that the group's stopped and frozen pods have left to others, over time.",
+            each_group(|savings| savings.cpu_core_seconds),
         )
-        .amount(
-            "slimfaas_group_saved_cpu_millicores",
-            "CPU requests that the group's stopped and frozen pods leave to others.",
-            sum_by_group(|member| member.saved_requests().cpu_millis),
-        )
-        .amount(
-            "slimfaas_group_saved_memory_bytes",
-            "Memory requests that the group's stopped and frozen pods leave to others.",
-            sum_by_group(|member| member.saved_requests().memory_bytes),
+        .counter(
+            "slimfaas_group_saved_memory_byte_seconds_total",
+            "Memory requests that the group's stopped and frozen pods have left to others, over \
+             time.",
+            each_group(|savings| savings.memory_byte_seconds),
         );
 }
 
@@ -97,11 +104,10 @@ fn group_phases(registry: &Arc<Registry>, series: &Series<'_>) {
     }
 }
 
-fn sum_by_group(read: fn(&Function) -> u64) -> impl Reader<Arc<Registry>> {
-    move |registry: &Arc<Registry>, series: &Series<'_>| {
-        for (id, members) in registry.view().groups() {
-            let amounts = members.iter().map(|member| read(member));
-            series.observe(&group_labels(id), amounts.fold(0, u64::saturating_add));
+fn each_group(read: fn(&GroupSavings) -> f64) -> impl Reader<Arc<Savings>> {
+    move |savings: &Arc<Savings>, series: &Series<'_>| {
+        for (id, total) in savings.totals() {
+            series.observe(&group_labels(id), read(&total));
         }
     }
 }

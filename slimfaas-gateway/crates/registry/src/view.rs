@@ -12,13 +12,13 @@ use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::hash::stable_hash;
 pub use slimfaas_model::net::address::{Address, BaseUrl};
 use slimfaas_model::net::host::HostRules;
-use slimfaas_model::plan::{FunctionPlan, PodDrain};
+use slimfaas_model::plan::{FunctionPlan, PodDrain, RoutePath};
 use slimfaas_model::problem::Problem;
 use slimfaas_model::resources::{FunctionResources, Resources};
 use slimfaas_model::scaling::autoscaler::Autoscaler;
 use slimfaas_model::scaling::freeze::FrozenPods;
 use slimfaas_model::scaling::group::{GroupId, GroupPhase};
-use slimfaas_model::scaling::workload::WorkloadState;
+use slimfaas_model::scaling::workload::{WakeStep, WorkloadState};
 use slimfaas_model::service::{DirectConnections, FunctionServices};
 use slimfaas_model::spec::{FunctionSpec, Pause, UpstreamProtocol};
 use slimfaas_permits::{FunctionLimits, LimitedPod, Permits};
@@ -30,7 +30,7 @@ use crate::decision::RequestHold;
 use crate::deliveries::DeliveryLimiter;
 use crate::listing::Listing;
 use crate::live::Live;
-use crate::pod::Pod;
+use crate::pod::{Pod, PodState};
 use crate::reachability::{Reachability, UrlFailure};
 use crate::usage::Usage;
 
@@ -340,6 +340,56 @@ impl Function {
 
     /// Returns the number of replicas that other workloads can rely on.
     pub fn replicas_routable(&self) -> u32 {
+        // A database opens its port before it has recovered its data, and fails queries meanwhile.
+        let is_probe_conclusive = self.workload.has_http_probe || !self.plan.sleep.has_claim;
+        if is_probe_conclusive && self.is_routed_by_probes() && !self.services.awaits_handover {
+            self.replicas_started().max(self.replicas_ready())
+        } else {
+            self.replicas_started()
+        }
+    }
+
+    /// Returns whether all Services lead to the pods that pass the gateway's probes. Otherwise some
+    /// callers depend on kube-proxy or on DNS records, which follow the kubelet.
+    fn is_routed_by_probes(&self) -> bool {
+        let mut routes = self.plan.traffic.selecting();
+        self.spec.wakes_on_service
+            && routes.all(|route| {
+                route.path == RoutePath::Switched && self.services.is_waking(&route.service)
+            })
+    }
+
+    /// Returns whether a member has enough routable replicas to serve its group.
+    pub fn can_serve_group(&self) -> bool {
+        // The replicas of a StatefulSet may need a quorum.
+        let required = if self.kind == WorkloadKind::StatefulSet {
+            self.replicas_requested / 2 + 1
+        } else {
+            1
+        };
+        self.replicas_routable() >= required
+    }
+
+    /// Returns the step that keeps a member from serving its group, if there is one.
+    pub(crate) fn wake_step(&self) -> Option<WakeStep> {
+        if self.can_serve_group() {
+            return None;
+        }
+
+        let has_ready = self.replicas_ready() > 0;
+        let has_starting = self.pods.iter().any(|pod| pod.state == PodState::Starting);
+        Some(match self.workload.wake_step {
+            _ if has_ready && self.services.awaits_handover => WakeStep::Routing,
+            Some(step) => step,
+            // Local processes report no steps.
+            None if has_starting => WakeStep::Program,
+            None if has_ready => WakeStep::Routing,
+            None => WakeStep::Pod,
+        })
+    }
+
+    /// Returns the number of routable replicas whose Services no longer need the gateway's probes.
+    pub fn replicas_started(&self) -> u32 {
         if self.services.awaits_handover {
             return 0;
         }

@@ -12,6 +12,7 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::problem::Problem;
 use slimfaas_model::scaling::freeze::MayFreeze;
 use slimfaas_model::scaling::group::GroupId;
+use slimfaas_model::scaling::schedule::WakeMode;
 use slimfaas_model::spec::Dependency;
 use slimfaas_orchestrator::Orchestrator;
 use slimfaas_platform::clock::{Instant, Tick};
@@ -23,7 +24,7 @@ use crate::changes::ScalerRole;
 use crate::decide::{self, Decision, Dependents, MotiveKind, Reason, ScaleInput};
 use crate::depends::{self, Blocker, BlockerKind, DependencyGraph, OwnActivity};
 use crate::group::{self, GroupMember, WakeProgress};
-use crate::input::{self, Moment, TrackedFunction};
+use crate::input::{self, Moment, SleepSettings, TrackedFunction};
 
 /// Time without use after which a request for sleep takes effect. Node agents report within it.
 const SLEEP_REQUEST_QUIET: Duration = Duration::from_secs(3);
@@ -314,8 +315,12 @@ impl ScaleAgenda {
         self.complete_decision(id, &input, &mut decision, now, orchestrator);
 
         let motive = match decision.reason {
-            Reason::FailedRollout | Reason::UnknownConnections => Some(MotiveKind::Keep),
-            Reason::Idle | Reason::SleepRequested if is_draining(&function) => {
+            Reason::FailedRollout | Reason::UnknownConnections | Reason::FinishingCalls => {
+                Some(MotiveKind::Keep)
+            }
+            Reason::Idle | Reason::SleepRequested | Reason::ScheduledOff
+                if is_draining(&function) =>
+            {
                 Some(MotiveKind::Keep)
             }
             _ => None,
@@ -334,7 +339,7 @@ impl ScaleAgenda {
         let Some(mut tracked) = self.groups.remove(id) else {
             return Vec::new();
         };
-        let functions = self.functions.share_timeout(&tracked.members, now);
+        let functions = self.functions.share_settings(&tracked.members, now);
         self.settle_sleep_request(&functions, now, orchestrator);
 
         let mut members: Vec<_> = functions
@@ -390,11 +395,27 @@ impl ScaleAgenda {
         let tracked = self.functions.by_id.get_mut(id)?;
         tracked.expire_uses(&mut input, tick);
         input.demand = tracked.demand(&usage, input.replicas_when_needed(), tick);
+
+        // A person who wakes a function wakes its dependencies too.
+        if input.schedule.calendar.mode == WakeMode::Off {
+            input.dependents.waiting = self.held_dependent(id);
+        }
         Some(input)
     }
 
-    /// Keeps what the next decision needs of this one, and adds what follows from dependencies and
-    /// from a request for sleep.
+    /// Returns a dependent outside of the function's group that a person holds awake.
+    fn held_dependent(&self, id: &FunctionId) -> Option<FunctionId> {
+        let dependents = self.graph.dependents(id).into_iter();
+        let held = dependents
+            .filter_map(|dependent| self.functions.by_id.get(dependent))
+            .find(|tracked| {
+                tracked.is_held() && !self.functions.share_group(id, &tracked.function.id)
+            })?;
+        Some(held.function.id.clone())
+    }
+
+    /// Keeps what the next decision needs of this one, and adds what follows from the calendar,
+    /// from dependencies and from a request for sleep.
     fn complete_decision(
         &mut self,
         id: &FunctionId,
@@ -410,6 +431,21 @@ impl ScaleAgenda {
 
         tracked.changes.record_use(input.unused_for(), tick);
         tracked.was_replacing = decision.reason == Reason::Replacement;
+
+        // Even a paused member may have the schedule or the hold of its group.
+        decision.calendar = input.schedule.calendar;
+        decision.recheck_within(input.schedule.change_in);
+        if decision.reason == Reason::Idle && decision.calendar.mode == WakeMode::Off {
+            decision.reason = Reason::ScheduledOff;
+        }
+
+        // The queue, and calls through the gateways, would otherwise keep the replicas busy.
+        if decision.is_off() {
+            decision.hold = match decision.group {
+                Some(_) => RequestHold::NonMembers,
+                None => RequestHold::All,
+            };
+        }
 
         if decision.reason == Reason::Idle && tracked.sleeps_on_request(input, tick) {
             decision.reason = Reason::SleepRequested;
@@ -615,7 +651,7 @@ impl ScaleAgenda {
         let mut all_wakers = BTreeSet::new();
         for (function, decision) in decisions {
             self.asleep_until_any.remove(&function.id);
-            if !decision.awaits_call {
+            if !decision.awaits_call || decision.calendar.mode == WakeMode::Off {
                 continue;
             }
 
@@ -640,17 +676,22 @@ impl TrackedFunctions {
             .is_some_and(|group| self.group_of(other) == Some(group))
     }
 
-    /// Gives the members of a group one inactivity timeout, and returns them.
-    fn share_timeout(&mut self, members: &BTreeSet<FunctionId>, now: Moment) -> Vec<Arc<Function>> {
-        let timeout = members
+    /// Gives the members of a group one inactivity timeout and one mode, and returns them.
+    fn share_settings(
+        &mut self,
+        members: &BTreeSet<FunctionId>,
+        now: Moment,
+    ) -> Vec<Arc<Function>> {
+        let own_settings: Vec<_> = members
             .iter()
-            .filter_map(|id| Some(self.by_id.get_mut(id)?.configured_timeout(now.utc)))
-            .max();
+            .filter_map(|id| Some(self.by_id.get_mut(id)?.own_settings(now.utc)))
+            .collect();
+        let settings = SleepSettings::of_group(&own_settings);
 
         let mut functions = Vec::new();
         for id in members {
             if let Some(tracked) = self.by_id.get_mut(id) {
-                tracked.group_timeout = timeout.map(|timeout| timeout.length);
+                tracked.group_settings = settings;
                 functions.push(Arc::clone(&tracked.function));
             }
         }

@@ -265,7 +265,9 @@ impl ReplicaChanges {
                 .max(function.spec.replicas_to_be_ready())
                 .min(requested)
         };
-        if has_failed_pod(function) || function.replicas_routable() >= awaited {
+        // The start outlasts the gateway's probes, since a closing follows only the pods that
+        // Kubernetes has added to their Services.
+        if has_failed_pod(function) || function.replicas_started() >= awaited {
             start.ends = start.ends.min(now);
         }
     }

@@ -6,6 +6,8 @@
 //! are only ever added once what the function depends on is ready. Replicas in their grace period
 //! (see `changes`) are not removed.
 //!
+//! A hold, and an `Awake` period of the schedule, count as use. In an `Off` period, calls do not.
+//!
 //! A reason not to stop, such as a failed rollout or a silent node agent, keeps the present
 //! replicas and never starts one.
 
@@ -14,7 +16,7 @@ use std::time::Duration;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::scaling::autoscaler::Autoscaler;
 use slimfaas_model::scaling::freeze::{FrozenPods, MayFreeze, REPORT_GRACE};
-use slimfaas_model::scaling::schedule::ScheduleOverrides;
+use slimfaas_model::scaling::schedule::{CalendarState, ScheduleOverrides, WakeMode};
 use slimfaas_model::scaling::workload::{Rollout, WorkloadState};
 use slimfaas_model::spec::{FunctionSpec, Pause};
 pub use slimfaas_registry::decision::{Decision, Reason, ReplicaConflict};
@@ -45,6 +47,8 @@ pub(crate) struct ScaleInput<'a> {
     pub waiting: u32,
     /// Requests being answered.
     pub in_flight: u32,
+    /// Queued calls whose attempt has begun, and has not ended.
+    pub open_attempts: u32,
     /// Connections that bypass the gateways are open.
     pub has_direct_connections: bool,
     /// Such connections may be open: a node agent has stopped reporting.
@@ -169,6 +173,8 @@ pub(crate) struct GracePeriod {
 pub(crate) struct ScheduleAges {
     pub since_wake: Option<Duration>,
     pub overrides: ScheduleOverrides,
+    /// The mode of the function or of its group, including a hold.
+    pub calendar: CalendarState,
     pub change_in: Option<Duration>,
 }
 
@@ -731,6 +737,29 @@ impl ScaleInput<'_> {
         }
     }
 
+    /// Drops all use by programs, for an `Off` period that began `ago`. A release, or a scale-up by
+    /// hand, during that period still counts.
+    pub(crate) fn ignore_use(&mut self, ago: Duration) {
+        self.waiting = 0;
+        self.in_flight = 0;
+        self.has_direct_connections = false;
+        self.has_unknown_connections = false;
+        self.since_call = None;
+        self.since_any_call = None;
+        self.schedule.since_wake = None;
+        self.dependents = Dependents::default();
+        self.triggers = None;
+        self.awake_when_never_called = false;
+
+        // KEDA may start its own workload, but not the group.
+        if self.autoscaler.is_some_and(Autoscaler::decides_zero) {
+            self.since_start = None;
+            self.grace = None;
+        }
+
+        self.end_timeout(ago);
+    }
+
     /// Returns [`Self::replicas_when_needed`], or an autoscaler's higher minimum, which it would
     /// restore at once.
     fn floor(&self) -> u32 {
@@ -870,7 +899,11 @@ impl ScaleInput<'_> {
         } else if self.spec.pause == Some(Pause::Up) {
             Some(Reason::Paused(Pause::Up))
         } else {
-            None
+            match self.schedule.calendar.mode {
+                WakeMode::Held => Some(Reason::Held),
+                WakeMode::Awake => Some(Reason::ScheduledAwake),
+                WakeMode::OnDemand | WakeMode::Off => None,
+            }
         }
     }
 
@@ -889,6 +922,8 @@ impl ScaleInput<'_> {
     fn own_reason_not_to_stop(&self) -> Option<Motive> {
         let reason = if self.has_unknown_connections {
             Reason::UnknownConnections
+        } else if self.open_attempts > 0 && self.schedule.calendar.mode == WakeMode::Off {
+            Reason::FinishingCalls
         } else {
             Reason::DependentUp(self.lingering_dependent.clone()?)
         };
@@ -951,6 +986,11 @@ impl ScaleInput<'_> {
 
     /// Keeps as many replicas of an unneeded function as a call would start, if they can be frozen.
     fn target_when_frozen(&self) -> Option<Target> {
+        // The kernel thaws a pod for any connection.
+        if self.schedule.calendar.mode == WakeMode::Off {
+            return None;
+        }
+
         let freeze_for = self.spec.freeze_for?;
         let would_stop =
             self.replicas_requested > 0 && self.target_when_unneeded().reason == Reason::Idle;

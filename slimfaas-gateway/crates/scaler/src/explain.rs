@@ -10,6 +10,7 @@ use slimfaas_config::plural::counted;
 use slimfaas_model::failure::{FailureSeverity, StartFailure};
 use slimfaas_model::problem::Problem;
 use slimfaas_model::scaling::freeze::{FrozenPods, MayFreeze};
+use slimfaas_model::scaling::schedule::{CalendarState, WakeMode};
 use slimfaas_model::service::{DirectConnections, StopBlocker};
 use slimfaas_model::spec::{FunctionSpec, Pause};
 pub use slimfaas_model::status::FunctionState;
@@ -403,6 +404,24 @@ impl ExplainInput<'_> {
     }
 
     fn awake(&self) -> String {
+        match self.calendar_text() {
+            Some(text) if self.is_kept_awake() => text,
+            Some(text) => format!("{} {text}", self.awake_by_use()),
+            None => self.awake_by_use(),
+        }
+    }
+
+    fn calendar_text(&self) -> Option<String> {
+        let (decision, _) = self.decision?;
+        describe_calendar(decision.calendar, self.now)
+    }
+
+    fn is_kept_awake(&self) -> bool {
+        self.decision
+            .is_some_and(|(decision, _)| decision.calendar.mode.keeps_awake())
+    }
+
+    fn awake_by_use(&self) -> String {
         if self.in_flight > 0 {
             return self.busy();
         }
@@ -591,6 +610,12 @@ impl ExplainInput<'_> {
             return format!("Stopped{}. No request wakes it.", self.and_because());
         }
 
+        if self.reason() == Some(&Reason::ScheduledOff)
+            && let Some(text) = self.calendar_text()
+        {
+            return text + &self.and_waiting();
+        }
+
         let begin = self.start_of_sleep();
         if self.queue.paused && self.queue.pending > 0 {
             let requests = counted(self.queue.pending, "request");
@@ -635,7 +660,7 @@ impl ExplainInput<'_> {
             .as_ref()
             .and_then(|group| group.kept_up_by.as_ref());
         let is_group_kept_up = kept_up_by.is_some_and(|member| is_open_ended(&member.reason));
-        if is_open_ended(&decision.reason) || is_group_kept_up {
+        if is_open_ended(&decision.reason) || is_group_kept_up || self.is_kept_awake() {
             return None;
         }
         if self.replicas_requested <= decision.scheduled_min.unwrap_or(self.spec.replicas_min) {
@@ -724,6 +749,7 @@ fn is_open_ended(reason: &Reason) -> bool {
             | Reason::HarmfulStop
             | Reason::ServiceObstacle
             | Reason::ServiceMesh
+            | Reason::FinishingCalls
             | Reason::StopsAfter(_)
             | Reason::DependentUp(_)
             | Reason::RunningJob(_)
@@ -753,6 +779,10 @@ pub fn because(reason: &Reason, spec: &FunctionSpec) -> String {
         Reason::ServiceMesh => "a service mesh carries its connections".to_owned(),
         Reason::Call => "it was called".to_owned(),
         Reason::Schedule => "its schedule wakes it".to_owned(),
+        Reason::ScheduledAwake => "its schedule keeps it awake".to_owned(),
+        Reason::ScheduledOff => "it is off by its schedule".to_owned(),
+        Reason::FinishingCalls => "queued calls are still running".to_owned(),
+        Reason::Held => "`slimfaas wake` holds it awake".to_owned(),
         Reason::DependentWaiting(function) => format!("{function} depends on it and is needed"),
         Reason::DependentCalled(function) => format!("{function} depends on it and was called"),
         Reason::DependentUp(function) => format!("{function} depends on it and is still up"),
@@ -787,6 +817,37 @@ pub fn because(reason: &Reason, spec: &FunctionSpec) -> String {
         Reason::MemberUp(member) => format!("{} keeps its group awake", member.name),
         Reason::StopsAfter(member) => format!("{} may still need it", member.name),
         Reason::RunningJob(job) => format!("the Job {job} is running"),
+    }
+}
+
+/// Describes a mode at `now`, in Unix milliseconds. Returns `None` for the usual one.
+pub fn describe_calendar(calendar: CalendarState, now: u64) -> Option<String> {
+    let rest = match calendar.until {
+        Some(until) => {
+            let until = u64::try_from(until.timestamp_millis()).unwrap_or(0);
+            let left = Duration::from_millis(until.saturating_sub(now));
+            format!(" for another {}", hours_and_minutes(left))
+        }
+        None => String::new(),
+    };
+
+    match calendar.mode {
+        WakeMode::OnDemand => None,
+        WakeMode::Off => Some(format!(
+            "Off by its schedule{rest}: calls do not count, but `slimfaas wake` starts it."
+        )),
+        WakeMode::Awake => Some(format!("Awake by its schedule{rest}.")),
+        WakeMode::Held => Some(format!("Held awake{rest}; `slimfaas sleep` ends the hold.")),
+    }
+}
+
+/// Formats a remaining time to the nearest minute: `5 min`, `3 h`, `2 h 59 min`.
+fn hours_and_minutes(time: Duration) -> String {
+    let total_minutes = ((time.as_secs() + 30) / 60).max(1);
+    match (total_minutes / 60, total_minutes % 60) {
+        (0, minutes) => format!("{minutes} min"),
+        (hours, 0) => format!("{hours} h"),
+        (hours, minutes) => format!("{hours} h {minutes} min"),
     }
 }
 

@@ -273,16 +273,26 @@ fn order_stop(members: &[GroupMember<'_>], decisions: &mut [Decision]) -> GroupD
     let awaits_job = decisions
         .iter()
         .any(|decision| matches!(decision.reason, Reason::RunningJob(_)));
+    let mut kept_up_by = None;
     let phase = if awaits_job || !awaited.is_empty() {
         GroupPhase::Stopping
-    } else if all_stay_up(decisions) {
-        GroupPhase::Idle
-    } else {
+    } else if !all_stay_up(decisions) {
         GroupPhase::Asleep
+    } else if let Some(scheduled) = members
+        .iter()
+        .find(|member| member.input.schedule.overrides.has_minimum())
+    {
+        kept_up_by = Some(MemberReason {
+            member: scheduled.id.clone(),
+            reason: Reason::ReplicasMin,
+        });
+        GroupPhase::Awake
+    } else {
+        GroupPhase::Idle
     };
     GroupDecision {
         phase,
-        kept_up_by: None,
+        kept_up_by,
         awaited,
     }
 }

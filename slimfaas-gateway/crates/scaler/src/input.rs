@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
-use slimfaas_model::function::{FunctionId, WorkloadKind};
+use slimfaas_model::function::FunctionId;
 use slimfaas_model::plan::ScaleToZero;
+use slimfaas_model::scaling::schedule::{CalendarState, WakeMode};
 use slimfaas_model::scaling::workload::Rollout;
 use slimfaas_model::spec::Dependency;
 use slimfaas_orchestrator::Orchestrator;
@@ -44,12 +45,13 @@ pub(crate) struct TrackedFunction {
     lost_pods_max: u32,
     /// Time of the next decision, unless an event comes first.
     pub(crate) deadline: Option<Instant>,
-    /// The inactivity timeout of the function's group, which replaces its own.
-    pub(crate) group_timeout: Option<Duration>,
+    /// The settings of the function's group, which replace its own.
+    pub(crate) group_settings: Option<SleepSettings>,
     /// The effect of the last decision on the function's dependencies, beyond that of its own use.
     pub(crate) motive_for_dependencies: Option<MotiveKind>,
     /// Time at which an operator's request for sleep took effect.
     timeout_ended_at: Option<Tick>,
+    observed_mode: Option<ObservedMode>,
     rollout_ended_at: Option<Tick>,
     first_seen: Tick,
     /// The pods that already ran when this gateway first saw the function in its group. Agents do
@@ -61,11 +63,37 @@ pub(crate) struct TrackedFunction {
     demand: Option<Box<DemandTracker>>,
 }
 
+/// The settings that all members of a group share, at one moment.
+#[derive(Clone, Copy)]
+pub(crate) struct SleepSettings {
+    timeout: ConfiguredTimeout,
+    /// The mode by a hold or by the schedule's periods; `None` without either.
+    calendar: Option<CalendarState>,
+}
+
+impl SleepSettings {
+    /// Combines the settings of all members. The one that keeps the group up for longest applies.
+    pub(crate) fn of_group(members: &[Self]) -> Option<Self> {
+        Some(Self {
+            timeout: members.iter().map(|member| member.timeout).max()?,
+            calendar: members.iter().filter_map(|member| member.calendar).max(),
+        })
+    }
+}
+
+/// The mode in a function's latest input.
+#[derive(Clone, Copy)]
+struct ObservedMode {
+    mode: WakeMode,
+    /// The start of the mode; [`Tick::NEVER`] if that was before this gateway saw the function.
+    since: Tick,
+}
+
 /// An inactivity timeout with its origin. The greatest one among its members applies to a group.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct ConfiguredTimeout {
+struct ConfiguredTimeout {
     origin: TimeoutOrigin,
-    pub(crate) length: Duration,
+    length: Duration,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -104,9 +132,10 @@ impl TrackedFunction {
             was_replacing: false,
             lost_pods_max: 0,
             deadline: None,
-            group_timeout: None,
+            group_settings: None,
             motive_for_dependencies: None,
             timeout_ended_at: None,
+            observed_mode: None,
             rollout_ended_at: None,
             first_seen: now,
             unobserved_pods: running_member_pods(function),
@@ -127,7 +156,7 @@ impl TrackedFunction {
         if !Arc::ptr_eq(&previous.spec, &updated.spec) {
             // Both belong to the previous annotations.
             self.schedule = None;
-            self.group_timeout = None;
+            self.group_settings = None;
         }
 
         if previous.spec.group == updated.spec.group {
@@ -187,10 +216,8 @@ impl TrackedFunction {
         now: Moment,
     ) -> ScaleInput<'a> {
         let tick = Tick::of(now.at);
-        let mut schedule = self.schedule_ages(now.utc);
-        if self.group_timeout.is_some() {
-            schedule.overrides.idle_timeout = self.group_timeout;
-        }
+        let schedule = self.schedule_ages(now.utc);
+        self.observe_mode(schedule.calendar.mode, tick);
 
         let frozen = if function.plan.sleep.freezes {
             Some(function.live.freezing.track_pods(&function.pods, tick))
@@ -220,6 +247,7 @@ impl TrackedFunction {
             // Traffic.
             waiting: usage.waiting(),
             in_flight: usage.calls.in_flight,
+            open_attempts: usage.queue.running.saturating_add(usage.queue.accepted),
             has_direct_connections: usage.direct.open > 0,
             has_unknown_connections: usage.direct.is_unknown,
             since_call: age(usage.calls.last_call, tick),
@@ -276,21 +304,24 @@ impl TrackedFunction {
         }
     }
 
-    /// Returns the inactivity timeout that the function's own annotations set at this time.
-    pub(crate) fn configured_timeout(&mut self, now: DateTime<Utc>) -> ConfiguredTimeout {
-        let schedule = self.schedule_ages(now);
+    /// Returns the settings that the function's own annotations and hold give at this time.
+    pub(crate) fn own_settings(&mut self, now: DateTime<Utc>) -> SleepSettings {
+        let outcome = self.schedule_outcome(now);
+        let overrides = outcome.overrides.unwrap_or_default();
         let spec = &self.function.spec;
 
-        let origin = if schedule.overrides.idle_timeout.is_some() {
+        let origin = if overrides.idle_timeout.is_some() {
             TimeoutOrigin::Schedule
         } else if spec.sets_idle_timeout {
             TimeoutOrigin::Annotation
         } else {
             TimeoutOrigin::Default
         };
-        ConfiguredTimeout {
-            origin,
-            length: schedule.idle_timeout(spec),
+        let length = overrides.idle_timeout.unwrap_or(spec.idle_timeout);
+
+        SleepSettings {
+            timeout: ConfiguredTimeout { origin, length },
+            calendar: present_hold(&self.function, now).or(outcome.calendar),
         }
     }
 
@@ -300,10 +331,35 @@ impl TrackedFunction {
         self.changes.end_grace();
     }
 
-    /// Applies the last [`Self::end_timeout`] to an input that has all its uses.
+    fn observe_mode(&mut self, mode: WakeMode, now: Tick) {
+        let Some(observed) = &mut self.observed_mode else {
+            let since = Tick::NEVER;
+            self.observed_mode = Some(ObservedMode { mode, since });
+            return;
+        };
+
+        if observed.mode != mode {
+            *observed = ObservedMode { mode, since: now };
+            if mode == WakeMode::Off {
+                self.changes.end_grace();
+            }
+        }
+    }
+
+    pub(crate) fn is_held(&self) -> bool {
+        self.observed_mode
+            .is_some_and(|observed| observed.mode == WakeMode::Held)
+    }
+
+    /// Applies the last [`Self::end_timeout`] and an `Off` period to an input that has all its uses.
     pub(crate) fn expire_uses(&self, input: &mut ScaleInput<'_>, now: Tick) {
         if let Some(ended_at) = self.timeout_ended_at {
             input.end_timeout(ended_at.until(now));
+        }
+        if let Some(observed) = self.observed_mode
+            && observed.mode == WakeMode::Off
+        {
+            input.ignore_use(observed.since.until(now));
         }
     }
 
@@ -363,8 +419,34 @@ impl TrackedFunction {
     }
 
     fn schedule_ages(&mut self, now: DateTime<Utc>) -> ScheduleAges {
+        let outcome = self.schedule_outcome(now);
+        let settings = self
+            .group_settings
+            .unwrap_or_else(|| self.own_settings(now));
+        let calendar = settings.calendar.unwrap_or_default();
+
+        let mut overrides = outcome.overrides.unwrap_or_default();
+        overrides.idle_timeout = Some(settings.timeout.length);
+        // Entries apply on every day, so a weekend or a holiday has to replace their minimum.
+        if calendar.mode == WakeMode::Off && overrides.has_minimum() {
+            overrides.replicas_min = None;
+        }
+
+        let next_change = [outcome.next_change, calendar.until]
+            .into_iter()
+            .flatten()
+            .min();
+        ScheduleAges {
+            since_wake: outcome.last_wake.map(|wake| between(wake, now)),
+            overrides,
+            calendar,
+            change_in: next_change.map(|change| between(now, change).min(WALL_CLOCK_RECHECK)),
+        }
+    }
+
+    fn schedule_outcome(&mut self, now: DateTime<Utc>) -> ScheduleOutcome {
         let Some(schedule) = &self.function.spec.schedule else {
-            return ScheduleAges::default();
+            return ScheduleOutcome::default();
         };
 
         self.schedule.take_if(|cached| !cached.holds_at(now));
@@ -372,14 +454,7 @@ impl TrackedFunction {
             computed_at: now,
             outcome: schedule::outcome(schedule, now),
         });
-
-        let outcome = &cached.outcome;
-        let change_in = outcome.next_change.map(|change| between(now, change));
-        ScheduleAges {
-            since_wake: outcome.last_wake.map(|wake| between(wake, now)),
-            overrides: outcome.overrides.unwrap_or_default(),
-            change_in: change_in.map(|time| time.min(WALL_CLOCK_RECHECK)),
-        }
+        cached.outcome.clone()
     }
 }
 
@@ -387,6 +462,18 @@ impl CachedSchedule {
     fn holds_at(&self, now: DateTime<Utc>) -> bool {
         self.computed_at <= now && self.outcome.next_change.is_none_or(|change| now < change)
     }
+}
+
+/// Returns the function's hold, unless it has expired.
+fn present_hold(function: &Function, now: DateTime<Utc>) -> Option<CalendarState> {
+    let until = DateTime::from_timestamp(function.workload.held_until?, 0)?;
+    if until <= now {
+        return None;
+    }
+    Some(CalendarState {
+        mode: WakeMode::Held,
+        until: Some(until),
+    })
 }
 
 /// Returns the time since an event, or `None` if it has never happened.
@@ -460,14 +547,7 @@ pub(crate) fn readiness_of(member: &Function) -> MemberReadiness {
         };
     }
 
-    // The replicas of a StatefulSet may need a quorum.
-    let required = if member.kind == WorkloadKind::StatefulSet {
-        requested / 2 + 1
-    } else {
-        1
-    };
-
-    if member.replicas_routable() >= required {
+    if member.can_serve_group() {
         MemberReadiness::Routable
     } else if is_broken {
         MemberReadiness::Broken

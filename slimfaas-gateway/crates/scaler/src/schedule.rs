@@ -5,9 +5,13 @@
 //! time that an autumn change repeats comes once, the first time. Days are those of the zone, never
 //! those of UTC.
 
+mod periods;
+
 use chrono::{DateTime, Days, NaiveDate, NaiveTime, Utc};
 use chrono_tz::Tz;
-use slimfaas_model::scaling::schedule::{Schedule, ScheduleEntry, ScheduleOverrides};
+use slimfaas_model::scaling::schedule::{
+    CalendarState, Schedule, ScheduleEntry, ScheduleOverrides,
+};
 use slimfaas_model::time::zone;
 
 /// The schedule at one instant; it holds until `next_change`.
@@ -18,6 +22,8 @@ pub(crate) struct ScheduleOutcome {
     pub last_wake: Option<DateTime<Utc>>,
     /// The settings of the entry that is in force.
     pub overrides: Option<ScheduleOverrides>,
+    /// The mode that the periods give; `None` if the schedule has none.
+    pub calendar: Option<CalendarState>,
     /// The next instant at which one of the above may differ.
     pub next_change: Option<DateTime<Utc>>,
 }
@@ -49,10 +55,19 @@ pub(crate) fn outcome(schedule: &Schedule, now: DateTime<Utc>) -> ScheduleOutcom
         several => latest_entry(zone, several, now),
     };
 
+    let calendar = periods::state_at(schedule, now);
+    // A mode without a known end is evaluated daily, until its end comes into view.
+    let calendar_change =
+        calendar.and_then(|state| state.until.or(now.checked_add_days(Days::new(1))));
+
     ScheduleOutcome {
         last_wake: wake_ups.last,
+        calendar,
         overrides: entry.overrides,
-        next_change: [wake_ups.next, entry.until].into_iter().flatten().min(),
+        next_change: [wake_ups.next, entry.until, calendar_change]
+            .into_iter()
+            .flatten()
+            .min(),
     }
 }
 
@@ -145,6 +160,7 @@ mod tests {
         Schedule {
             zone: zone.parse().expect("a zone"),
             wake_ups: wake_ups.iter().map(|text| time(text)).collect(),
+            periods: Vec::new(),
             entries: timeouts
                 .iter()
                 .map(|(from, secs)| ScheduleEntry {
@@ -160,6 +176,7 @@ mod tests {
     fn check_wake(zone: &str, wake_ups: &[&str], now: &str, expected: (&str, &str)) {
         let (last, next) = expected;
         let expected = ScheduleOutcome {
+            calendar: None,
             last_wake: Some(utc(last)),
             overrides: None,
             next_change: Some(utc(next)),
@@ -180,6 +197,7 @@ mod tests {
     ) {
         let (seconds, next) = expected;
         let expected = ScheduleOutcome {
+            calendar: None,
             last_wake: None,
             overrides: seconds.map(timeout),
             next_change: Some(utc(next)),
@@ -644,7 +662,7 @@ mod tests {
                 .zip(1..)
                 .map(|(from, secs)| ScheduleEntry { from: *from, overrides: timeout(secs) })
                 .collect();
-            let schedule = Schedule { zone, wake_ups, entries };
+            let schedule = Schedule { zone, wake_ups, entries, periods: Vec::new() };
 
             prop_assert_eq!(outcome(&schedule, now), stepped(&schedule, now));
         }

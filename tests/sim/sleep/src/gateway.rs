@@ -9,6 +9,7 @@ use slimfaas_config::{Config, env};
 use slimfaas_kube_objects::client::ApiClients;
 use slimfaas_kubernetes::{KubeOptions, KubeOrchestrator, restore};
 use slimfaas_model::function::FunctionId;
+use slimfaas_orchestrator::Orchestrator;
 use slimfaas_platform::drain;
 use slimfaas_platform::readiness::Readiness;
 use slimfaas_registry::Registry;
@@ -28,6 +29,7 @@ const GATEWAYS: &str = "slimfaas";
 pub(crate) struct GatewayProcess {
     pub(crate) registry: Arc<Registry>,
     pub(crate) wake: WakeHandle,
+    kube: Arc<KubeOrchestrator>,
     leads: watch::Receiver<bool>,
     readiness: Readiness,
     tasks: JoinSet<()>,
@@ -54,12 +56,13 @@ impl GatewayProcess {
         let readiness = Readiness::default();
         let (trigger, end) = drain::channel();
         let mut tasks = JoinSet::new();
-        tasks.spawn(kube.run(readiness.block("cluster"), end));
+        tasks.spawn(Arc::clone(&kube).run(readiness.block("cluster"), end));
         tasks.spawn(scaler.run(Box::pin(std::future::pending())));
 
         Self {
             registry,
             wake,
+            kube,
             leads,
             readiness,
             tasks,
@@ -78,6 +81,19 @@ impl GatewayProcess {
     /// Returns whether a worker has ended, as it does by a panic.
     pub(crate) fn has_failed(&mut self) -> bool {
         self.tasks.try_join_next().is_some()
+    }
+
+    /// Holds the group awake as `slimfaas wake --for` does, until a time in Unix seconds.
+    pub(crate) fn hold(&mut self, until: i64) {
+        let kube = Arc::clone(&self.kube);
+        let members = self.registry.view().functions().to_vec();
+
+        self.tasks.spawn(async move {
+            let stored = kube.set_hold(&members, Some(until)).await;
+            stored.expect("a hold is stored while nothing fails");
+            // A task that ends counts as a failed worker.
+            std::future::pending().await
+        });
     }
 
     /// Returns the member that callers use.

@@ -4,11 +4,12 @@
 //!
 //! `run` has the phases of a seed, and `world` advances its parts along a `timeline`:
 //!
-//! - the `cluster` runs the `application` that its `owner` declares;
+//! - the `cluster` runs the `application` that its `owner` declares, in some seeds with a `calendar`;
 //! - each `gateway` reaches the cluster through a faulty `link`, and is used by `callers`;
 //! - the `oracle` follows all writes, and tells the `invariants` what to expect.
 
 mod application;
+mod calendar;
 mod callers;
 mod cluster;
 mod gateway;

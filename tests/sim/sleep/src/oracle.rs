@@ -23,6 +23,8 @@ pub(crate) struct SleepOracle {
     /// The end of the last fault so far.
     pub(crate) faulty_until: Millis,
     pub(crate) is_uninstalling: bool,
+    /// The group has a schedule by which calls never keep it awake.
+    pub(crate) ignores_calls: bool,
     tool: DeployTool,
     /// The last replicas other than zero that the owner has written.
     last_running: BTreeMap<Component, u64>,
@@ -42,6 +44,7 @@ impl SleepOracle {
         Self {
             faulty_until: 0,
             is_uninstalling: false,
+            ignores_calls: false,
             tool,
             last_running: BTreeMap::new(),
             declared_zero: BTreeSet::new(),

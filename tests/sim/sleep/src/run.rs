@@ -1,11 +1,13 @@
 //! The phases of one seed: faults, a wake, a sleep, and the removal of the group or the gateway.
+//! Seeds with a calendar follow its periods and a hold instead of the first three.
 
 use std::collections::BTreeMap;
 
 use slimfaas_api_server_model::ObjectChange;
 use tokio::runtime::Builder;
 
-use crate::application::{Component, NAMESPACE};
+use crate::application::{Component, NAMESPACE, namespace_key};
+use crate::calendar::{ClockChange, PHASE};
 use crate::invariants::{Checked, SleepViolation, declared, idle, leftovers};
 use crate::planted::SleepBug;
 use crate::timeline::Millis;
@@ -17,6 +19,8 @@ const WAKE_TIMEOUT: Millis = 240_000;
 const SLEEP_TIMEOUT: Millis = 720_000;
 /// Time for which a state must last. Argo CD heals drift sooner.
 const STABLE_TIME: Millis = 6_000;
+/// Time before the end of a period from which no fault begins, so that the next one starts on time.
+const CALM_TIME: Millis = 45_000;
 const CHECK_PERIOD: Millis = 1_000;
 
 /// The result of one seed.
@@ -62,6 +66,14 @@ async fn run_phases(world: &mut SleepWorld) -> Checked {
         Removal::Uninstall,
         Removal::UninstallWithoutGateways,
     ]);
+    if let Some(change) = world.clock_change
+        && !world.oracle.excuses_staying_up()
+    {
+        follow_calendar(world, change).await?;
+        world.remove(removal);
+        return eventually(world, WAKE_TIMEOUT, check_removal).await;
+    }
+
     let end = world.time.after(15_000..=80_000);
     disturb_until(world, end).await?;
 
@@ -81,6 +93,47 @@ async fn run_phases(world: &mut SleepWorld) -> Checked {
         world.remove(removal);
     }
     eventually(world, WAKE_TIMEOUT, check_removal).await
+}
+
+/// Checks that the group runs exactly during its period and during a hold, whoever calls it.
+async fn follow_calendar(world: &mut SleepWorld, change: ClockChange) -> Checked {
+    world
+        .cluster
+        .api
+        .merge(&namespace_key(), &change.namespace_patch());
+    world.oracle.ignores_calls = true;
+    world.owner.repair(&world.cluster, &mut world.time);
+
+    reach_and_keep(world, PHASE, check_off).await?;
+    reach_and_keep(world, 2 * PHASE, check_unused_but_awake).await?;
+    reach_and_keep(world, 3 * PHASE, check_off).await?;
+
+    world.hold_for(PHASE);
+    reach_and_keep(world, world.time.now + PHASE, check_unused_but_awake).await?;
+    eventually(world, PHASE, check_off).await
+}
+
+/// Runs until `end`. Once `check` has passed, it must go on passing, in spite of faults.
+async fn reach_and_keep(
+    world: &mut SleepWorld,
+    end: Millis,
+    check: fn(&mut SleepWorld) -> Checked,
+) -> Checked {
+    use Disturbance::{FlakyRequests, LeaderCrash, StaleWatch};
+
+    eventually(world, end - CALM_TIME - world.time.now, check).await?;
+
+    let calm_in = (end - CALM_TIME).saturating_sub(world.time.now);
+    for fault in [FlakyRequests, LeaderCrash, StaleWatch] {
+        world.disturbances.add(world.time.after(0..=calm_in), fault);
+    }
+
+    // The end of a hold is rounded down to a second.
+    while world.time.now + CHECK_PERIOD < end {
+        check(world)?;
+        world.step().await?;
+    }
+    Ok(())
 }
 
 /// Disturbs at random times, and above all right after the steps of a stop or a start.
@@ -180,6 +233,18 @@ fn check_wake(world: &mut SleepWorld) -> Checked {
 
 fn check_sleep(world: &mut SleepWorld) -> Checked {
     idle::check(&world.owner, &world.cluster)
+}
+
+fn check_off(world: &mut SleepWorld) -> Checked {
+    if world.callers.in_use_since().is_none() {
+        world.call_until(Millis::MAX);
+    }
+    check_sleep(world)
+}
+
+fn check_unused_but_awake(world: &mut SleepWorld) -> Checked {
+    world.callers.hang_up();
+    declared::check(&world.owner, &world.cluster, &world.oracle)
 }
 
 fn check_removal(world: &mut SleepWorld) -> Checked {

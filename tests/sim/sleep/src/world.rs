@@ -11,6 +11,7 @@ use slimfaas_platform::clock::{self, Instant};
 use tokio::task::JoinSet;
 
 use crate::application::{self, GROUP_ANNOTATION, NAMESPACE, NAMESPACE_LABEL, name_of};
+use crate::calendar::ClockChange;
 use crate::callers::{GroupCallers, RunningGateways};
 use crate::cluster::{ClusterClient, SimulatedCluster};
 use crate::gateway::{self, GatewayProcess};
@@ -55,6 +56,7 @@ pub(crate) struct SleepWorld {
     pub(crate) callers: GroupCallers,
     pub(crate) oracle: SleepOracle,
     pub(crate) disturbances: PendingEvents<Disturbance>,
+    pub(crate) clock_change: Option<ClockChange>,
     bug: Option<SleepBug>,
     origin: Instant,
     config: Arc<Config>,
@@ -68,10 +70,13 @@ pub(crate) struct SleepWorld {
 impl SleepWorld {
     pub(crate) fn new(seed: u64, bug: Option<SleepBug>) -> Self {
         let origin = clock::now();
-        clock::simulate_utc(
-            origin,
-            DateTime::from_timestamp(EPOCH, 0).expect("a valid time"),
-        );
+        let clock_change = ClockChange::of_seed(seed);
+        let start = match clock_change {
+            Some(change) => change.start_of_run(),
+            None => DateTime::from_timestamp(EPOCH, 0).expect("a valid time"),
+        };
+        clock::simulate_utc(origin, start);
+
         let mut time = Timeline::new(seed);
         let gateways = time.one_of(&[1, 1, 1, 2]);
 
@@ -93,6 +98,7 @@ impl SleepWorld {
             owner,
             callers: GroupCallers::new(bug),
             disturbances: PendingEvents::new(),
+            clock_change,
             bug,
             origin,
             config: Arc::new(gateway::config()),
@@ -195,6 +201,20 @@ impl SleepWorld {
     pub(crate) fn call_until(&mut self, ends: Millis) {
         self.callers
             .call(ends, &self.cluster, &self.gateways, &mut self.time);
+    }
+
+    /// Asks one of the gateways to hold the group awake.
+    pub(crate) fn hold_for(&mut self, duration: Millis) {
+        self.time.note(format_args!("hold for {duration}"));
+        self.time.count("holds");
+
+        let until = clock::utc() + Duration::from_millis(duration);
+        let ordinal = self.time.index_below(self.links.len());
+        let gateway = self
+            .gateways
+            .get_mut(&ordinal)
+            .expect("the faults have ended");
+        gateway.hold(until.timestamp());
     }
 
     fn disturb(&mut self, disturbance: Disturbance) {

@@ -155,6 +155,17 @@ impl Application<'_> {
         })
     }
 
+    /// Fails unless a wake has restored these replicas. The kubelet may report their pods as ready
+    /// only after the first response.
+    pub(super) fn check_woken(&self, expected: &MemberReplicas) -> Result<()> {
+        let replicas = self.replicas()?;
+        ensure!(
+            replicas == *expected,
+            "expected {expected:?}, found {replicas:?}"
+        );
+        self.wait_awake(expected)
+    }
+
     /// Waits until at least `count` workloads are scaled to zero. Their pods may still run.
     pub(super) fn wait_scaled_down(&self, count: usize) -> Result<()> {
         wait(&format!("{count} members are at zero"), TIMEOUT, || {

@@ -34,7 +34,7 @@ pub(super) fn grpc_tiers_answer_the_first_request(app: &Application<'_>) -> Resu
     }
 
     let one_each = app.replicas()?.into_keys().map(|tier| (tier, 1)).collect();
-    app.check_awake(&one_each)
+    app.check_woken(&one_each)
 }
 
 pub(super) fn etcd_wakes_with_three_members(app: &Application<'_>) -> Result<()> {

@@ -89,7 +89,7 @@ pub(super) fn finishes_its_job_then_sleeps_and_wakes(app: &Application<'_>) -> R
     let found = rows(app)?;
     ensure!(found.contains("order"), "the row is lost: {found:?}");
     ensure!(found.contains("long"), "the job is lost: {found:?}");
-    app.check_awake(&members())?;
+    app.check_woken(&members())?;
 
     add_job(app, "short", Duration::ZERO)?;
     read_until(app, "the worker runs jobs", |rows| rows.contains("short"))?;
@@ -120,6 +120,7 @@ pub(super) fn survives_a_gateway_restart_after_a_wake(app: &Application<'_>) -> 
     let wake = began.elapsed();
 
     let client = app.get("/database-client")?;
+    app.check_woken(&members())?;
     let web = app.ready_pod("web")?.address;
     restart_gateways_under_load(app)
         .with_context(|| format!("PostgreSQL saw the pool of {web} connect from {client}"))?;

@@ -2,12 +2,14 @@
 //! events.
 
 use http::Response;
+use slimfaas_api::group::GroupOverview;
 use slimfaas_api::history::FunctionHistory;
 use slimfaas_model::function::FunctionId;
 use slimfaas_platform::clock;
 use slimfaas_proxy::ApiRequest;
 use slimfaas_proxy::body::Body;
 use slimfaas_proxy::rejection::Rejection;
+use slimfaas_registry::view::Function;
 use slimfaas_scaler::{dependency_problems, explain, gitops};
 
 use super::access;
@@ -23,14 +25,24 @@ pub(super) fn handle(
 ) -> Result<Response<Body>, Rejection> {
     let view = api.registry.view();
     let function = view.function(id).ok_or(Rejection::NotFound)?;
-    let history = &api.history;
-    let explanation = history.explain(function);
-    let now_ms = clock::unix_millis();
     let group = if access::is_operator(api, request) {
-        history.explain_group(&view.with_group(id))
+        api.history.explain_group(&view.with_group(id))
     } else {
         None
     };
+    Ok(json(&describe(api, function, group)))
+}
+
+pub(super) fn describe(
+    api: &Api,
+    function: &Function,
+    group: Option<GroupOverview>,
+) -> FunctionHistory {
+    let id = &function.id;
+    let view = api.registry.view();
+    let history = &api.history;
+    let explanation = history.explain(function);
+    let now_ms = clock::unix_millis();
 
     let dependency_problems = dependency_problems(view.functions(), &*api.orchestrator)
         .into_iter()
@@ -38,7 +50,7 @@ pub(super) fn handle(
         .map(|(_, problem)| problem)
         .collect();
 
-    Ok(json(&FunctionHistory {
+    FunctionHistory {
         name: id.name.to_string(),
         namespace: id.namespace.to_string(),
         state: explanation.state,
@@ -55,5 +67,5 @@ pub(super) fn handle(
         steps: views::last_hour(&history.steps(id), now_ms),
         cold_start: history.cold_start(id).map(views::cold_start_timings),
         entries: history.entries(id),
-    }))
+    }
 }

@@ -309,7 +309,7 @@ async fn call_handler(
         // `check_token` has already authorized these five routes.
         ApiRoute::GroupStatus { group } => status::group(api, group),
         ApiRoute::WakeGroup { group } => {
-            wake::as_administrator(api, ScaleSubject::Group(group)).await
+            wake::as_administrator(api, ScaleSubject::Group(group), query).await
         }
         ApiRoute::Sleep(subject) => wake::sleep(api, subject).await,
         ApiRoute::Logs { name } => logs::handle(api, name, query).await,

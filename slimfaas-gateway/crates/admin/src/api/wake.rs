@@ -1,21 +1,65 @@
 //! Serves the routes that wake functions and groups, and those that put them to sleep.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use http::{Response, StatusCode};
+use slimfaas_api::command::HOLD_DURATION_MAX;
 use slimfaas_api::group::SleepAccepted;
 use slimfaas_coordination::SleepAction;
 use slimfaas_model::access::caller::Access;
 use slimfaas_model::plan::ScaleToZero;
+use slimfaas_model::scaling::schedule::WakeMode;
 use slimfaas_model::spec::Pause;
+use slimfaas_orchestrator::ScaleError;
+use slimfaas_platform::clock;
 use slimfaas_proxy::ApiRequest;
 use slimfaas_proxy::body::Body;
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_registry::view::Function;
 
 use super::access;
-use super::message::{json_with_status, no_content, problem};
+use super::message::{json_with_status, no_content, parameter, problem};
 use super::state::Api;
+
+/// The query parameter with the duration of a hold.
+const HOLD_SECONDS: &str = "holdSeconds";
+
+/// The hold of a wake that names none during an `Off` period, in which use keeps nothing awake.
+const OFF_PERIOD_HOLD: Duration = Duration::from_hours(1);
+
+/// Maximum wait for the watch to show a hold that is stored.
+const DECISION_TIMEOUT: Duration = Duration::from_secs(5);
+const DECISION_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The reason why a function or a group was not woken or put to sleep.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ScaleRefusal {
+    #[error("a hold lasts from 1 to {} seconds (7 days)", HOLD_DURATION_MAX.as_secs())]
+    InvalidHold,
+    #[error("failed to store the hold: {0}")]
+    HoldNotStored(#[from] ScaleError),
+    #[error("SlimFaas/Paused is Stopped; remove the annotation")]
+    Paused,
+    #[error("its owner has scaled it to zero; scale it up")]
+    StoppedByOwner,
+    #[error("{0}")]
+    StaysUp(String),
+}
+
+impl ScaleRefusal {
+    fn into_response(self, title: &str) -> Response<Body> {
+        let status = match self {
+            Self::InvalidHold => StatusCode::BAD_REQUEST,
+            Self::Paused
+            | Self::StoppedByOwner
+            | Self::StaysUp(_)
+            | Self::HoldNotStored(ScaleError::Unsupported) => StatusCode::CONFLICT,
+            Self::HoldNotStored(_) => StatusCode::SERVICE_UNAVAILABLE,
+        };
+        problem(status, title, self.to_string())
+    }
+}
 
 /// The function or group that a route names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,8 +100,12 @@ pub(super) async fn one(
     request: &ApiRequest<'_>,
     name: &str,
 ) -> Result<Response<Body>, Rejection> {
+    let query = request.target.query();
     if api.tokens.access(request.head) == Access::Administrator {
-        return as_administrator(api, ScaleSubject::Function(name)).await;
+        return as_administrator(api, ScaleSubject::Function(name), query).await;
+    }
+    if parameter(query, HOLD_SECONDS).is_some() {
+        return Err(Rejection::NotFound);
     }
 
     let audience = access::audience(api, request).await;
@@ -71,54 +119,117 @@ pub(super) async fn one(
     Ok(no_content())
 }
 
-/// Wakes a function or a group and withdraws its sleep request, or explains why it stays stopped.
 pub(super) async fn as_administrator(
     api: &Api,
     subject: ScaleSubject<'_>,
+    query: Option<&str>,
 ) -> Result<Response<Body>, Rejection> {
     let members = subject.members(api)?;
-    let Some(member) = members.iter().find(|member| !member.is_kept_stopped()) else {
-        let detail = if members
-            .iter()
-            .any(|member| member.spec.pause == Some(Pause::Stopped))
-        {
-            "SlimFaas/Paused is Stopped; remove the annotation"
-        } else {
-            "its owner has scaled it to zero; scale it up"
-        };
-        return Ok(problem(
-            StatusCode::CONFLICT,
-            "Cannot wake",
-            detail.to_owned(),
-        ));
-    };
+    let hold_secs = parameter(query, HOLD_SECONDS).map(|text| text.parse());
 
-    api.sleep_requests
-        .send(&member.id, SleepAction::Withdraw)
-        .await;
-    api.wake_now(member);
-    Ok(no_content())
+    let result = match hold_secs.transpose() {
+        Ok(hold_secs) => wake_members(api, &members, hold_secs.map(Duration::from_secs)).await,
+        Err(_) => Err(ScaleRefusal::InvalidHold),
+    };
+    Ok(match result {
+        Ok(()) => no_content(),
+        Err(refusal) => refusal.into_response("Cannot wake"),
+    })
 }
 
-/// Asks all gateways to stop a function or a group as soon as it is not in use.
 pub(super) async fn sleep(
     api: &Api,
     subject: ScaleSubject<'_>,
 ) -> Result<Response<Body>, Rejection> {
     let members = subject.members(api)?;
-    let first = members.first().ok_or(Rejection::NotFound)?;
+    Ok(match request_sleep(api, &members).await {
+        Ok(accepted) => json_with_status(StatusCode::ACCEPTED, &accepted),
+        Err(refusal) => refusal.into_response("Cannot sleep"),
+    })
+}
 
-    if let Some(detail) = sleep_refusal(&members) {
-        return Ok(problem(StatusCode::CONFLICT, "Cannot sleep", detail));
+/// Wakes a function or a group for a person, and withdraws its sleep request. A `hold` replaces the
+/// present one.
+pub(super) async fn wake_members(
+    api: &Api,
+    members: &[Arc<Function>],
+    hold: Option<Duration>,
+) -> Result<(), ScaleRefusal> {
+    if hold.is_some_and(|time| time.is_zero() || time > HOLD_DURATION_MAX) {
+        return Err(ScaleRefusal::InvalidHold);
+    }
+    let Some(member) = members.iter().find(|member| !member.is_kept_stopped()) else {
+        if members
+            .iter()
+            .any(|member| member.spec.pause == Some(Pause::Stopped))
+        {
+            return Err(ScaleRefusal::Paused);
+        }
+        return Err(ScaleRefusal::StoppedByOwner);
+    };
+
+    let hold = match hold {
+        None if mode_of(member) == WakeMode::Off => Some(OFF_PERIOD_HOLD),
+        hold => hold,
+    };
+    if let Some(time) = hold {
+        let until = clock::utc() + time;
+        api.orchestrator
+            .set_hold(members, Some(until.timestamp()))
+            .await?;
+        wait_for_scaler(|| is_held(members)).await;
     }
 
-    let accepted = SleepAccepted {
-        unconfirmed_gateways: api
-            .sleep_requests
-            .send(&first.id, SleepAction::Request)
-            .await,
+    api.sleep_requests
+        .send(&member.id, SleepAction::Withdraw)
+        .await;
+    api.wake_now(member);
+    Ok(())
+}
+
+/// Ends the hold of a function or a group, and asks all gateways to stop it as soon as it is not in
+/// use.
+pub(super) async fn request_sleep(
+    api: &Api,
+    members: &[Arc<Function>],
+) -> Result<SleepAccepted, ScaleRefusal> {
+    if is_held(members) {
+        api.orchestrator.set_hold(members, None).await?;
+        wait_for_scaler(|| !is_held(members)).await;
+    }
+    if let Some(detail) = sleep_refusal(members) {
+        return Err(ScaleRefusal::StaysUp(detail));
+    }
+
+    let unconfirmed_gateways = match members.first() {
+        Some(first) => {
+            api.sleep_requests
+                .send(&first.id, SleepAction::Request)
+                .await
+        }
+        None => Vec::new(),
     };
-    Ok(json_with_status(StatusCode::ACCEPTED, &accepted))
+    Ok(SleepAccepted {
+        unconfirmed_gateways,
+    })
+}
+
+/// Waits briefly until the decisions show a changed hold, since the next step or command reads them.
+async fn wait_for_scaler(has_decided: impl Fn() -> bool) {
+    let deadline = clock::now() + DECISION_TIMEOUT;
+    while !has_decided() && clock::now() < deadline {
+        tokio::time::sleep(DECISION_POLL_INTERVAL).await;
+    }
+}
+
+fn is_held(members: &[Arc<Function>]) -> bool {
+    members
+        .iter()
+        .any(|member| mode_of(member) == WakeMode::Held)
+}
+
+fn mode_of(member: &Function) -> WakeMode {
+    member.live.decision().calendar.mode
 }
 
 /// Explains why a sleep request would stop none of `members`.
@@ -140,6 +251,15 @@ fn sleep_refusal(members: &[Arc<Function>]) -> Option<String> {
         let name = &meshed.id.name;
         return Some(format!(
             "{name} stays up with its group: a service mesh carries its connections"
+        ));
+    }
+    if let Some(scheduled) = members
+        .iter()
+        .find(|member| mode_of(member) == WakeMode::Awake)
+    {
+        let name = &scheduled.id.name;
+        return Some(format!(
+            "{name} stays up: SlimFaas/Schedule keeps it awake at this time"
         ));
     }
     if members

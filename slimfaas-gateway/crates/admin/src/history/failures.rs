@@ -86,6 +86,10 @@ impl History {
             let message = format!("{name} is paused, or its owner has scaled it to zero");
             return Some(broken_start("DependencyStopped", &message));
         }
+        if dependency.is_some_and(|dependency| dependency.live.decision().is_off()) {
+            let message = format!("{name} is off by its schedule");
+            return Some(broken_start("DependencyStopped", &message));
+        }
 
         // The history tracks the failures of functions; only the orchestrator knows the others.
         let cause = if blocker.kind == BlockerKind::Function {

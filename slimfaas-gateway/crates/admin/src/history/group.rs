@@ -5,17 +5,21 @@ use std::time::Duration;
 
 use slimfaas_api::group::{GroupOverview, MemberOverview, MemberUse};
 use slimfaas_model::scaling::group::GroupPhase;
+use slimfaas_model::scaling::schedule::{CalendarState, WakeMode};
 use slimfaas_model::scaling::workload::Rollout;
 use slimfaas_model::spec::Pause;
 use slimfaas_model::status::FunctionState;
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_registry::decision::{GroupDecision, Reason};
 use slimfaas_registry::view::Function;
-use slimfaas_scaler::explain::{Concern, Explanation, asleep_for, at_most, because, span};
+use slimfaas_scaler::explain::{
+    Concern, Explanation, asleep_for, at_most, because, describe_calendar, span,
+};
 use slimfaas_scaler::gitops;
 
 use super::History;
 use super::explanation::{caller_at, long_drain_left};
+use super::last_wake;
 use super::sleep_time::{DAY_SECS, SleepTime};
 
 /// Maximum number of members that one sentence names.
@@ -34,6 +38,7 @@ struct GroupOutlook {
     /// Time until the last pod with a long grace period is killed.
     drain_left: Option<Duration>,
     is_sleep_requested: bool,
+    calendar: CalendarState,
 }
 
 impl History {
@@ -75,6 +80,7 @@ impl History {
             saved_requests: members.iter().map(|member| member.saved_requests()).sum(),
             advice: gitops::advice(members.iter().filter_map(|member| member.workload.gitops)),
             members: overviews,
+            last_wake: last_wake::of_members(members),
         };
         group.reason = describe(&group, &outlook(members, &explanations));
         Some(group)
@@ -138,6 +144,10 @@ fn state(phase: GroupPhase, members: &[MemberOverview]) -> FunctionState {
 
 fn kept_up_by(decision: &GroupDecision, members: &[Arc<Function>]) -> Option<MemberUse> {
     let decided = decision.kept_up_by.as_ref()?;
+    if matches!(decided.reason, Reason::Held | Reason::ScheduledAwake) {
+        // These reasons belong to no single member.
+        return None;
+    }
 
     // Calls to a group that is up cause no decision, so the counters are more recent.
     for member in members {
@@ -165,7 +175,7 @@ fn kept_up_by(decision: &GroupDecision, members: &[Arc<Function>]) -> Option<Mem
 }
 
 fn present_use(member: &Function) -> Option<Reason> {
-    if member.is_kept_stopped() {
+    if member.is_kept_stopped() || member.live.decision().calendar.mode == WakeMode::Off {
         return None;
     }
 
@@ -229,6 +239,10 @@ fn outlook(members: &[Arc<Function>], explanations: &[Explanation]) -> GroupOutl
             .iter()
             .filter_map(|member| long_drain_left(member))
             .max(),
+        calendar: members
+            .first()
+            .map(|member| member.live.decision().calendar)
+            .unwrap_or_default(),
         is_sleep_requested: members
             .iter()
             .any(|member| member.live.sleep_requested_at().is_some()),
@@ -250,16 +264,26 @@ fn describe(group: &GroupOverview, outlook: &GroupOutlook) -> String {
         return "Paused: it does not sleep while SlimFaas/Paused is Up.".to_owned();
     }
 
-    let mut text = match group.phase {
+    let calendar = describe_calendar(outlook.calendar, clock::unix_millis());
+    let is_kept_awake = group.phase == GroupPhase::Awake && outlook.calendar.mode.keeps_awake();
+    let mut text = match calendar {
+        Some(calendar) if is_kept_awake => calendar,
+        Some(calendar) => format!("{} {calendar}", describe_phase(group, outlook)),
+        None => describe_phase(group, outlook),
+    };
+    text += &member_list_suffix(group, "Failing", |member| member.failing);
+    text += &member_list_suffix(group, "Paused", |member| member.paused.is_some());
+    text
+}
+
+fn describe_phase(group: &GroupOverview, outlook: &GroupOutlook) -> String {
+    match group.phase {
         GroupPhase::Starting => describe_starting(group),
         GroupPhase::Awake => describe_awake(group, outlook),
         GroupPhase::Stopping => describe_stopping(group, outlook),
         GroupPhase::Idle => "Not in use, but all its members have to stay up.".to_owned(),
         GroupPhase::Asleep => describe_asleep(group, outlook),
-    };
-    text += &member_list_suffix(group, "Failing", |member| member.failing);
-    text += &member_list_suffix(group, "Paused", |member| member.paused.is_some());
-    text
+    }
 }
 
 fn describe_starting(group: &GroupOverview) -> String {
@@ -306,6 +330,9 @@ fn describe_asleep(group: &GroupOverview, outlook: &GroupOutlook) -> String {
     let still_up = member_list_suffix(group, "Still up", |member| {
         member.number_requested > 0 && member.state != FunctionState::Asleep
     });
+    if outlook.calendar.mode == WakeMode::Off {
+        return format!("{begin}{still_up}");
+    }
     format!("{begin} Wakes on the next request.{still_up}")
 }
 

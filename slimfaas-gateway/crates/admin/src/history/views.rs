@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use slimfaas_api::history::{ColdStartTimings, PhaseTiming, StepRow};
+use slimfaas_api::history::{ColdStartTimings, StepRow};
+use slimfaas_api::status::PhaseTiming;
 use slimfaas_registry::start::StartReceipt;
 
 use super::record::ReplicaStep;
@@ -47,7 +48,7 @@ pub(crate) fn cold_start_timings(receipt: StartReceipt) -> ColdStartTimings {
 }
 
 /// Converts to milliseconds with microsecond precision.
-fn fractional_millis(time: Duration) -> f64 {
+pub(super) fn fractional_millis(time: Duration) -> f64 {
     (time.as_secs_f64() * 1e6).round() / 1e3
 }
 

@@ -230,6 +230,7 @@ paths:
       tags: [scaling]
       parameters:
         - $ref: "#/components/parameters/FunctionName"
+        - $ref: "#/components/parameters/HoldSeconds"
       responses:
         <<: *lookup-rejections
         "204":
@@ -242,6 +243,7 @@ paths:
       tags: [scaling]
       parameters:
         - $ref: "#/components/parameters/FunctionName"
+        - $ref: "#/components/parameters/HoldSeconds"
       responses:
         <<: *lookup-rejections
         "204":
@@ -256,6 +258,7 @@ paths:
       tags: [scaling]
       parameters:
         - $ref: "#/components/parameters/GroupName"
+        - $ref: "#/components/parameters/HoldSeconds"
       responses:
         <<: *lookup-rejections
         "204":
@@ -1073,6 +1076,11 @@ components:
       required: true
       description: The group, as `name` or `name.namespace`.
       schema: {type: string}
+    HoldSeconds:
+      name: holdSeconds
+      in: query
+      description: Keeps it awake for this long, whatever its schedule says. Needs the admin token.
+      schema: {type: integer, minimum: 1, maximum: 604800}
     JobName:
       name: name
       in: path

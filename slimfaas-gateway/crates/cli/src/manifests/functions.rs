@@ -7,14 +7,12 @@ use serde_json::Value;
 use slimfaas_config::annotations::caller_name;
 use slimfaas_config::url_template::UrlTemplates;
 use slimfaas_config::{Config, annotations};
-use slimfaas_kube_objects::network_policy::{PodLabels, PolicyFacts};
+use slimfaas_kube_objects::network_policy::PolicyFacts;
 use slimfaas_kube_objects::object::PodOwner;
 use slimfaas_kube_objects::pod_spec::data;
 use slimfaas_kube_objects::services::ServiceFacts;
 use slimfaas_kube_objects::workload::Workload;
-use slimfaas_kubernetes::offline::{
-    OfflineIndex, PlanEnvironment, PolicyGateway, WakeRemedy, job_problems,
-};
+use slimfaas_kubernetes::offline::{OfflineIndex, PlanEnvironment, WakeRemedy, job_problems};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::plan::{
     AgentSupport, Conflict, PodData, ScaleToZero, ServiceSupport, TargetPort,
@@ -28,6 +26,7 @@ use slimfaas_registry::view::Function;
 use super::finding::Finding;
 use super::inventory::Inventory;
 use super::manifest::{creates_pods, is_function, kind, name, namespace, template, text, typed};
+use super::network_policies::{self, policy_gateway};
 use super::relays;
 
 /// The rules that belong to the scaler.
@@ -63,6 +62,15 @@ pub(super) fn examine(
         let gateway = SimulatedGateway::new(inventory, namespace);
         gateway.examine(rules, findings);
         registered.extend_from_slice(gateway.registry.view().functions());
+
+        let mut index = gateway.index;
+        network_policies::examine(
+            inventory,
+            namespace,
+            &mut index,
+            &gateway.registry,
+            findings,
+        );
     }
     relays::examine_subsets(inventory, &registered, findings);
     registered
@@ -431,26 +439,4 @@ fn add_to_index(index: &mut OfflineIndex, object: &Value) {
     }
 
     index.add(object);
-}
-
-/// Describes the gateway of a namespace, or returns `None` if it serves no Services. Without one in
-/// the inventory, assumes the chart's defaults and the namespace `slimfaas`.
-fn policy_gateway(inventory: &Inventory, namespace: &str) -> Option<PolicyGateway> {
-    let Some(gateway) = inventory.gateway_for(namespace) else {
-        let label = ("app.kubernetes.io/name".to_owned(), "slimfaas".to_owned());
-        return Some(PolicyGateway {
-            namespace: "slimfaas".to_owned(),
-            labels: PodLabels::of(&[label].into()),
-            ports: 20000..=21999,
-            served: vec!["slimfaas".to_owned(), namespace.to_owned()],
-        });
-    };
-
-    let labels = typed(&gateway.object["spec"]["template"]["metadata"]["labels"]);
-    Some(PolicyGateway {
-        namespace: gateway.config.namespace.clone(),
-        labels: PodLabels::of(&labels.unwrap_or_default()),
-        ports: gateway.config.service_ports.clone()?,
-        served: gateway.namespaces().map(str::to_owned).collect(),
-    })
 }

@@ -214,6 +214,104 @@ fn a_port_that_only_the_replicas_may_call_need_not_wake() {
     }
 }
 
+/// Returns `web` on port 80 and `db` on port 81, with one NetworkPolicy.
+fn closed_application(policy: Value) -> Vec<Value> {
+    let other_port = json!({"spec": {"ports": [{"port": 81}]}});
+    vec![
+        deployment("web", "serve"),
+        service("web", "http"),
+        database("Retain"),
+        patched(service("db", "tcp"), other_port),
+        object("networking.k8s.io/v1", "NetworkPolicy", "closed", policy),
+    ]
+}
+
+fn printed_policies(objects: &[Value]) -> Vec<Value> {
+    let mut manifests = Manifests::default();
+    for finding in as_group(objects.to_vec()).findings {
+        if let Some((_, manifest)) = finding.message.split_once('\n') {
+            manifests.parse("note", manifest);
+        }
+    }
+    manifests.objects
+}
+
+#[test]
+fn the_printed_policy_lets_a_closed_namespace_sleep() {
+    let neighbors = json!([{"podSelector": {}}]);
+    let db = json!({"matchLabels": {"app": "db"}});
+    let gateways = json!([{
+        "namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "slimfaas"}},
+        "podSelector": {"matchLabels": {"app.kubernetes.io/name": "slimfaas"}},
+    }]);
+    let egress = json!([{"to": gateways, "ports": [{"port": 20000, "endPort": 21999}]}]);
+
+    for (policy, expected) in [
+        (
+            json!({"ingress": [{"from": neighbors}], "egress": [{"to": neighbors}]}),
+            json!({
+                "podSelector": {}, "policyTypes": ["Ingress", "Egress"], "egress": egress,
+                "ingress": [{"from": gateways, "ports": [{"port": 80}, {"port": 81}]}],
+            }),
+        ),
+        (
+            json!({"podSelector": db, "ingress": [{"from": neighbors}]}),
+            json!({
+                "podSelector": db, "policyTypes": ["Ingress"],
+                "ingress": [{"from": gateways, "ports": [{"port": 81}]}],
+            }),
+        ),
+        (
+            json!({"podSelector": db, "policyTypes": ["Egress"], "egress": [{"to": neighbors}]}),
+            json!({"podSelector": db, "policyTypes": ["Egress"], "egress": egress}),
+        ),
+    ] {
+        let mut objects = closed_application(policy);
+
+        let printed = printed_policies(&objects);
+        assert_eq!(printed.len(), 1, "{expected}");
+        assert_eq!(printed[0]["spec"], expected);
+
+        objects.extend(printed);
+        let report = as_group(objects);
+        assert_eq!(report.findings, []);
+        assert_eq!(report.groups[0].sleeps.len(), 2);
+    }
+}
+
+#[test]
+fn the_printed_policy_keeps_the_ports_of_the_one_that_it_replaces() {
+    let mut objects = closed_application(json!({"ingress": [{"from": [{"podSelector": {}}]}]}));
+    let complete = printed_policies(&objects);
+
+    let mut earlier = complete[0].clone();
+    earlier["spec"]["ingress"][0]["ports"] = json!([{"port": 80}]);
+    objects.push(earlier);
+
+    assert_eq!(printed_policies(&objects), complete);
+}
+
+#[test]
+fn the_printed_policy_names_the_functions_whose_routes_it_opens() {
+    let mut objects = closed_application(json!({"ingress": [{"from": [{"podSelector": {}}]}]}));
+    objects[0] = on_pods(objects[0].take(), "Function", "true");
+
+    let note = as_group(objects).findings.pop().unwrap();
+
+    assert!(note.message.contains("Visibility of web."), "{note:?}");
+}
+
+#[test]
+fn prints_no_policy_for_one_that_selects_the_gateways() {
+    let mut objects = closed_application(json!({"policyTypes": ["Egress"]}));
+    for object in &mut objects {
+        object["metadata"]["namespace"] = json!("slimfaas");
+    }
+
+    assert!(printed_policies(&objects).is_empty());
+    assert_ne!(as_group(objects).findings, []);
+}
+
 #[test]
 fn names_what_stays_up_while_the_rest_sleeps() {
     let error = Some(Severity::Error);

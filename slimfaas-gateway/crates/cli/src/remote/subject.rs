@@ -1,26 +1,30 @@
 //! `slimfaas why`, `wake` and `sleep`, whose subject is a function or a group.
 
+mod channel;
+mod hold;
+
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 use clap::Args;
-use http::Method;
 use serde::Serialize;
+use serde::de::DeserializeOwned;
+use slimfaas_api::command::{SubjectKind, SubjectVerb};
 use slimfaas_api::group::{GroupOverview, SleepAccepted};
 use slimfaas_api::history::FunctionHistory;
 use slimfaas_model::scaling::group::GroupPhase;
 use slimfaas_model::status::FunctionState;
 use slimfaas_platform::clock;
 
-use crate::connection::{GatewayConnection, NotFound, encoded};
+use self::channel::{CommandChannel, described};
+use self::hold::HoldOptions;
+use crate::connection::{GatewayOptions, NotFound};
 use crate::output::{OutputOptions, note, printable};
 use crate::received::Received;
 use crate::why;
 
 /// Prefix of a name that can only be a group's.
 const GROUP_PREFIX: &str = "group/";
-
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Maximum wait for a gateway to notice a new function or group. It reads Namespaces only every few
 /// seconds.
@@ -45,6 +49,14 @@ pub(crate) struct ScaleArguments {
     timeout: u32,
 }
 
+#[derive(Args)]
+pub(crate) struct WakeArguments {
+    #[command(flatten)]
+    arguments: ScaleArguments,
+    #[command(flatten)]
+    hold: HoldOptions,
+}
+
 /// The state of a function or a group.
 #[derive(Serialize)]
 #[serde(untagged)]
@@ -62,10 +74,11 @@ enum ScaleGoal {
 
 pub(super) async fn explain(
     subject: &SubjectName,
-    gateway: &GatewayConnection,
+    options: &GatewayOptions,
     output: &OutputOptions,
 ) -> Result<()> {
-    let status = SubjectStatus::find(gateway, &subject.name).await?;
+    let gateway = CommandChannel::open(options, &subject.name).await?;
+    let status = SubjectStatus::find(&gateway, &subject.name).await?;
     output.print(&status, || match &status {
         SubjectStatus::Function(history) => why::render(&subject.name, history),
         SubjectStatus::Group(group) => why::render_group(group),
@@ -73,43 +86,48 @@ pub(super) async fn explain(
 }
 
 pub(super) async fn wake(
-    arguments: &ScaleArguments,
-    gateway: &GatewayConnection,
+    WakeArguments { arguments, hold }: &WakeArguments,
+    options: &GatewayOptions,
     output: &OutputOptions,
 ) -> Result<()> {
     let name = &arguments.subject.name;
-    let (path, can_wait) = match SubjectStatus::discover(gateway, name).await {
-        Ok(status) => (status.path("wake"), true),
+    let gateway = CommandChannel::open(options, name).await?;
+    let found = match SubjectStatus::discover(&gateway, name).await {
+        Ok(status) => Some(status),
         // Waking a function needs no token, but following its progress does.
-        Err(error) if error.is::<NotFound>() => {
-            (format!("/wake-function/{}", encoded(name)), false)
-        }
+        Err(error) if error.is::<NotFound>() => None,
         Err(error) => return Err(error),
     };
-    gateway
-        .send::<()>(Method::POST, &path, &described(name))
-        .await?;
 
-    if arguments.no_wait || !can_wait {
-        return output.print(&serde_json::json!({}), || {
-            format!("waking {name}; `slimfaas why {name}` shows the progress\n")
-        });
+    let verb = hold.verb();
+    match &found {
+        Some(status) => status.send::<()>(verb, &gateway).await?,
+        None => gateway.send(verb, SubjectKind::Function, name).await?,
     }
 
-    let status = wait_for(ScaleGoal::Awake, arguments, gateway).await?;
-    output.print(&status, || format!("{} is awake\n", status.title()))
+    match found {
+        Some(status) if !arguments.no_wait => {
+            let status = wait_for(ScaleGoal::Awake, status, arguments, &gateway).await?;
+            // The reason says for how long it stays awake.
+            note(&format!("{}: {}", status.title(), status.reason()));
+            output.print(&status, || format!("{} is awake\n", status.title()))
+        }
+        _ => output.print(&serde_json::json!({}), || {
+            format!("waking {name}; `slimfaas why {name}` shows the progress\n")
+        }),
+    }
 }
 
 pub(super) async fn sleep(
     arguments: &ScaleArguments,
-    gateway: &GatewayConnection,
+    options: &GatewayOptions,
     output: &OutputOptions,
 ) -> Result<()> {
     let name = &arguments.subject.name;
-    let status = SubjectStatus::discover(gateway, name).await?;
-    let accepted: Received<SleepAccepted> = gateway
-        .send(Method::POST, &status.path("sleep"), &described(name))
-        .await?;
+    let gateway = CommandChannel::open(options, name).await?;
+    let status = SubjectStatus::discover(&gateway, name).await?;
+
+    let accepted: Received<SleepAccepted> = status.send(SubjectVerb::Sleep, &gateway).await?;
     for peer in &accepted.unconfirmed_gateways {
         note(&printable(&format!(
             "The gateway {peer} has not confirmed the request; if it leads, the usual timeout \
@@ -123,7 +141,7 @@ pub(super) async fn sleep(
         });
     }
 
-    let status = wait_for(ScaleGoal::Asleep, arguments, gateway).await?;
+    let status = wait_for(ScaleGoal::Asleep, status, arguments, &gateway).await?;
     output.print(&status, || {
         format!("{}: {}\n", status.title(), status.reason())
     })
@@ -132,16 +150,17 @@ pub(super) async fn sleep(
 /// Prints each new reason until the goal is reached, a start fails, or the timeout ends.
 async fn wait_for(
     goal: ScaleGoal,
+    mut status: SubjectStatus,
     arguments: &ScaleArguments,
-    gateway: &GatewayConnection,
+    gateway: &CommandChannel,
 ) -> Result<SubjectStatus> {
     let deadline = clock::now() + Duration::from_secs(arguments.timeout.into());
     let mut shown = String::new();
 
     loop {
         // The first pause lets the scaler decide.
-        tokio::time::sleep(POLL_INTERVAL).await;
-        let status = SubjectStatus::fetch(gateway, &arguments.subject.name).await?;
+        tokio::time::sleep(gateway.poll_interval()).await;
+        status = status.fetch_again(gateway).await?;
         if status.has_reached(goal)? {
             return Ok(status);
         }
@@ -157,14 +176,14 @@ async fn wait_for(
 
 impl SubjectStatus {
     /// Like [`Self::find`], but allows for a subject that `kubectl` has only just created.
-    async fn discover(gateway: &GatewayConnection, name: &str) -> Result<Self> {
+    async fn discover(gateway: &CommandChannel, name: &str) -> Result<Self> {
         let deadline = clock::now() + DISCOVERY_TIMEOUT;
         let mut has_noted = false;
 
         loop {
             let found = Self::find(gateway, name).await;
             let is_unknown = found.as_ref().is_err_and(anyhow::Error::is::<NotFound>);
-            if !is_unknown || !gateway.is_forwarded_with_token() || clock::now() >= deadline {
+            if !is_unknown || !gateway.may_lag() || clock::now() >= deadline {
                 return found;
             }
 
@@ -176,12 +195,12 @@ impl SubjectStatus {
                 ));
                 has_noted = true;
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            tokio::time::sleep(gateway.poll_interval()).await;
         }
     }
 
     /// Fetches the status, and points out an unrelated group of the same name.
-    async fn find(gateway: &GatewayConnection, name: &str) -> Result<Self> {
+    async fn find(gateway: &CommandChannel, name: &str) -> Result<Self> {
         let status = Self::fetch(gateway, name).await?;
         if matches!(status, Self::Function(_))
             && let Ok(namesake) = Self::fetch_group(gateway, name).await
@@ -195,31 +214,53 @@ impl SubjectStatus {
     }
 
     /// Fetches the function of this name, or else the group.
-    async fn fetch(gateway: &GatewayConnection, name: &str) -> Result<Self> {
+    async fn fetch(gateway: &CommandChannel, name: &str) -> Result<Self> {
         if let Some(group) = name.strip_prefix(GROUP_PREFIX) {
             return Self::fetch_group(gateway, group).await;
         }
 
-        let path = format!("/status-function/{}/history", encoded(name));
-        match gateway.get(&path, &described(name)).await {
+        match gateway
+            .send(SubjectVerb::Why, SubjectKind::Function, name)
+            .await
+        {
             Ok(history) => Ok(Self::Function(history)),
             Err(error) if error.is::<NotFound>() => Self::fetch_group(gateway, name).await,
             Err(error) => Err(error),
         }
     }
 
-    async fn fetch_group(gateway: &GatewayConnection, name: &str) -> Result<Self> {
-        let path = format!("/status-group/{}", encoded(name));
-        Ok(Self::Group(gateway.get(&path, &described(name)).await?))
+    async fn fetch_group(gateway: &CommandChannel, name: &str) -> Result<Self> {
+        gateway
+            .send(SubjectVerb::Why, SubjectKind::Group, name)
+            .await
+            .map(Self::Group)
     }
 
-    /// Returns the route that applies `verb` to the subject.
-    fn path(&self, verb: &str) -> String {
+    async fn fetch_again(&self, gateway: &CommandChannel) -> Result<Self> {
+        match self {
+            Self::Function(_) => self
+                .send(SubjectVerb::Why, gateway)
+                .await
+                .map(Self::Function),
+            Self::Group(_) => self.send(SubjectVerb::Why, gateway).await.map(Self::Group),
+        }
+    }
+
+    /// Applies `verb` to the subject.
+    async fn send<T: DeserializeOwned>(
+        &self,
+        verb: SubjectVerb,
+        gateway: &CommandChannel,
+    ) -> Result<T> {
         let (kind, name, namespace) = match self {
-            Self::Function(function) => ("function", &function.name, &function.namespace),
-            Self::Group(group) => ("group", &group.name, &group.namespace),
+            Self::Function(function) => {
+                (SubjectKind::Function, &function.name, &function.namespace)
+            }
+            Self::Group(group) => (SubjectKind::Group, &group.name, &group.namespace),
         };
-        format!("/{verb}-{kind}/{}.{}", encoded(name), encoded(namespace))
+        gateway
+            .send(verb, kind, &format!("{name}.{namespace}"))
+            .await
     }
 
     fn unit(&self) -> SleepUnit<'_> {
@@ -307,9 +348,4 @@ fn is_group_awake(group: &GroupOverview) -> Result<bool> {
         }
     }
     Ok(is_awake)
-}
-
-/// Names the subject in an error message.
-fn described(name: &str) -> String {
-    format!("function or group {name:?}")
 }

@@ -11,6 +11,7 @@ use crate::text::{quoted, within_limit};
 
 pub(super) const FUNCTION: &str = "SlimFaas/Function";
 pub(super) const DRAIN_SECONDS: &str = "SlimFaas/DrainSeconds";
+pub(super) const SKIP_INITIAL_DELAY: &str = "SlimFaas/SkipInitialDelay";
 /// Annotation of a Namespace or a pod template, which names a group.
 pub const GROUP: &str = "SlimFaas/Group";
 /// Annotation that consents to the loss of a pod's data.
@@ -24,6 +25,7 @@ pub const INHERITED: &[&str] = &[
     DISPOSABLE,
     DRAIN_SECONDS,
     PAUSED,
+    SKIP_INITIAL_DELAY,
     "SlimFaas/FreezeSeconds",
     "SlimFaas/NoWake",
     "SlimFaas/Schedule",
@@ -170,6 +172,7 @@ pub(super) fn read(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
 
     draft.spec.group = Some(name.into());
     draft.spec.wakes_on_service = true;
+    draft.spec.web.has_waiting_page = true;
 }
 
 fn is_valid_name(name: &str) -> bool {
@@ -242,9 +245,23 @@ mod tests {
             |spec| {
                 spec.group = Some("shop".into());
                 spec.wakes_on_service = true;
+                spec.web.has_waiting_page = true;
                 spec.has_routes = false;
             },
             &["SlimFaas/DefaultVisibility: has no effect on a member; set SlimFaas/Function too"],
+        );
+    }
+
+    #[test]
+    fn a_member_can_disable_the_waiting_page() {
+        check(
+            &[("Group", "shop"), ("WaitingPage", "false")],
+            |spec| {
+                spec.group = Some("shop".into());
+                spec.wakes_on_service = true;
+                spec.has_routes = false;
+            },
+            &[],
         );
     }
 

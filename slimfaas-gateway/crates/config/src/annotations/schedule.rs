@@ -1,4 +1,6 @@
-//! `SlimFaas/Schedule`: times of day.
+//! `SlimFaas/Schedule`: times of day, and `periods` of the calendar.
+
+mod periods;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -30,13 +32,24 @@ fn empty_schedule() -> Schedule {
         zone: ZONE,
         wake_ups: Vec::new(),
         entries: Vec::new(),
+        periods: Vec::new(),
     }
 }
 
 /// Parses the document. Absent fields get their defaults, and invalid ones the value in `last`.
 fn read_schedule(mut document: JsonObject<'_>, last: Schedule) -> Schedule {
     let mut schedule = empty_schedule();
-    schedule.zone = read_zone(&mut document, last.zone);
+    let zone = read_zone(&mut document, last.zone);
+    schedule.periods =
+        periods::read(&mut document, &zone).or_default_or_last(Vec::new(), last.periods);
+
+    // Periods that are kept from the last good schedule keep its zone too.
+    let default_zone = if schedule.periods.is_empty() {
+        ZONE
+    } else {
+        last.zone
+    };
+    schedule.zone = zone.or_default_or_last(default_zone, last.zone);
 
     match document.object("Default", "the last good times, else none") {
         JsonField::Absent => {}
@@ -55,14 +68,14 @@ fn read_schedule(mut document: JsonObject<'_>, last: Schedule) -> Schedule {
     schedule
 }
 
-fn read_zone(document: &mut JsonObject<'_>, fallback: Tz) -> Tz {
+fn read_zone(document: &mut JsonObject<'_>, fallback: Tz) -> JsonField<Tz> {
     let name = match document.text("TimeZoneID", fallback.name()) {
-        JsonField::Absent => return ZONE,
-        JsonField::Invalid => return fallback,
+        JsonField::Absent => return JsonField::Absent,
+        JsonField::Invalid => return JsonField::Invalid,
         JsonField::Given(name) => name,
     };
     if let Some(zone) = zone::named(&name) {
-        return zone;
+        return JsonField::Given(zone);
     }
 
     let hint = suggest::did_you_mean(&name, TZ_VARIANTS.iter().map(|zone| zone.name()));
@@ -71,7 +84,7 @@ fn read_zone(document: &mut JsonObject<'_>, fallback: Tz) -> Tz {
          {fallback}{hint}",
         quoted(&name)
     ));
-    fallback
+    JsonField::Invalid
 }
 
 fn read_wake_ups(times: &mut JsonObject<'_>, last: Vec<NaiveTime>) -> Vec<NaiveTime> {
@@ -216,6 +229,7 @@ mod tests {
         let schedule = Schedule {
             zone: ZONE,
             wake_ups: vec![],
+            periods: vec![],
             entries,
         };
         check(
@@ -240,6 +254,7 @@ mod tests {
         let paris = Schedule {
             zone: Tz::Europe__Paris,
             wake_ups: vec![at(7, 0)],
+            periods: vec![],
             entries: vec![timeout(at(7, 0), 20), timeout(at(21, 0), 10)],
         };
         check(
@@ -251,6 +266,7 @@ mod tests {
         let empty = Schedule {
             zone: Tz::GB,
             wake_ups: vec![],
+            periods: vec![],
             entries: vec![],
         };
         check(

@@ -291,8 +291,8 @@ pub(super) const ANNOTATIONS: &[Annotation] = &[
         name: "SlimFaas/Schedule",
         allowed: "JSON, see below",
         default: "absent",
-        doc: "Times of day at which the function wakes, or its inactivity timeout and minimum \
-              replicas change.",
+        doc: "Periods in which the function is awake or off, and times of day at which it wakes, \
+              or its inactivity timeout and minimum replicas change.",
         read: schedule::read,
     },
     Annotation {
@@ -349,6 +349,14 @@ pub(super) const ANNOTATIONS: &[Annotation] = &[
         doc: "The pods may be stopped even if that [loses their data](../guides/groups.md#data). \
               An invalid value counts as `false`.",
         read: |draft, from| draft.spec.is_disposable = draft.choice(from, BOOLEANS, false),
+    },
+    Annotation {
+        name: group::SKIP_INITIAL_DELAY,
+        allowed: "`true`, `false`",
+        default: "`false`",
+        doc: "While the workload has no ready pod, as in a wake, the \
+              [gateway's probes](kubernetes.md#readiness) do not wait for `initialDelaySeconds`.",
+        read: |draft, from| draft.spec.skips_initial_delay = draft.choice(from, BOOLEANS, false),
     },
     Annotation {
         name: DRAIN_SECONDS,
@@ -453,7 +461,7 @@ pub(super) const ANNOTATIONS: &[Annotation] = &[
     Annotation {
         name: "SlimFaas/WaitingPage",
         allowed: "`true`, `false`",
-        default: "`false`",
+        default: "`false`; `true` in a group",
         doc: "A browser that has waited a second for the function to start gets a page that \
               shows the progress, and then the application ([waiting \
               page](../guides/web-applications.md#waiting-page)).",

@@ -739,6 +739,7 @@ fn a_bad_value_keeps_the_last_good_one() {
     good.schedule = Some(Schedule {
         zone: Tz::Asia__Tokyo,
         wake_ups: vec![at(1, 2)],
+        periods: Vec::new(),
         entries: vec![],
     });
 

@@ -11,7 +11,7 @@ use super::values::{self, OptionError};
 use crate::settings::{DashboardAccess, LogFormat};
 use crate::text::entries;
 use crate::url_template::{POD_URL, UrlTemplate};
-use crate::{event_targets, fixed_functions, jobs};
+use crate::{event_targets, fixed_functions, jobs, waiting_page};
 
 pub(super) const FUNCTION_DOMAINS: &str = "SlimFaas__FunctionDomains";
 pub(super) const LISTEN_ADDRESS: &str = "SlimFaas__Listen__Address";
@@ -329,6 +329,16 @@ const OPTIONS: &[EnvOption] = &[
               `localhost`.",
         value: List("domains, separated by commas", |draft, text| {
             set(&mut draft.config.function_domains, values::domains(text))
+        }),
+    },
+    EnvOption {
+        names: &["SlimFaas__WaitingPageTemplate"],
+        default: "",
+        doc: "A [template](web-applications.md#waiting-page) that replaces the built-in waiting \
+              page.",
+        value: Text("HTML, up to 16 KiB", |draft, text| {
+            waiting_page::validate(text)?;
+            set(&mut draft.config.waiting_page, Ok(Some(text.to_owned())))
         }),
     },
     EnvOption {

@@ -112,6 +112,17 @@ fn default_queue() -> QueueLimits {
     }
 }
 
+fn default_events() -> EventLimits {
+    EventLimits {
+        at_once: 1024,
+        deliveries: 1024,
+        body_bytes: 500 << 20,
+        memory_bytes: 65_536,
+        file_bytes: None,
+        structured_bytes: 16 << 20,
+    }
+}
+
 #[test]
 fn the_defaults() {
     let expected = Config {
@@ -135,6 +146,7 @@ fn the_defaults() {
         release_percent: 0,
         identity_headers: Vec::new(),
         hides_private: false,
+        waiting_page: None,
         cors: CorsOrigins::Any,
         allowed_hosts: vec![],
         function_domains: vec![],
@@ -149,14 +161,7 @@ fn the_defaults() {
         store_is_temporary: false,
         store_version_max: None,
         queue: default_queue(),
-        events: EventLimits {
-            at_once: 1024,
-            deliveries: 1024,
-            body_bytes: 500 << 20,
-            memory_bytes: 65_536,
-            file_bytes: None,
-            structured_bytes: 16 << 20,
-        },
+        events: default_events(),
         event_targets: vec![],
         jobs: JobLimits {
             request_bytes: 64 << 10,
@@ -266,6 +271,7 @@ fn every_field_has_an_option() {
         release_percent: 0,
         identity_headers: Vec::new(),
         hides_private: false,
+        waiting_page: None,
         cors: CorsOrigins::Listed(vec![]),
         // Nothing by default.
         allowed_hosts: vec![],
@@ -522,6 +528,17 @@ fn function_domains_must_leave_names_for_functions() {
         .expect_err("invalid");
         assert!(invalid.to_string().contains(reason), "{invalid}");
     }
+}
+
+#[test]
+fn an_invalid_waiting_page_prevents_the_start() {
+    check_invalid(
+        &[("SlimFaas__WaitingPageTemplate", "page.html")],
+        &[
+            "SlimFaas__WaitingPageTemplate: found \"page.html\"; allowed: the HTML itself, not a \
+             path or a URL",
+        ],
+    );
 }
 
 #[test]

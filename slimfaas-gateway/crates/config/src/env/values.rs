@@ -17,6 +17,7 @@ use crate::namespace_label::NamespaceLabel;
 use crate::settings::{CorsOrigins, PeerNode};
 use crate::text::{entries, quoted};
 use crate::url_template::{UrlError, is_host_byte};
+use crate::waiting_page::WaitingPageError;
 
 /// Maximum listeners per core; each is a socket and a task.
 const PORTS_MAX: usize = 64;
@@ -73,6 +74,9 @@ pub enum OptionError {
     /// The configuration of jobs is invalid.
     #[error(transparent)]
     Jobs(#[from] JobsConfigError),
+    /// The template of the waiting page is invalid.
+    #[error(transparent)]
+    WaitingPage(#[from] WaitingPageError),
 }
 
 impl OptionError {

@@ -50,6 +50,12 @@ fn failure_of(jobs: &Jobs, job: &FunctionId, name: &str) -> Option<String> {
         RunDependency::Ready => None,
         RunDependency::NotReady => {
             let id = FunctionId::new(&job.namespace, name);
+            if let Some(function) = jobs.registry.view().function(&id)
+                && function.live.decision().is_off()
+            {
+                return Some(format!("a dependency is off by its schedule: {name}"));
+            }
+
             let failure = jobs.orchestrator.start_failure(&id)?;
             if failure.severity <= FailureSeverity::Slow {
                 return None;

@@ -1,5 +1,5 @@
 //! The ConfigMap in which gateways keep what must outlast them: the replicas of each object from
-//! before its sleep, and its last pod template that is known to start. Pure.
+//! before its sleep, its last pod template that is known to start, and its hold. Pure.
 //!
 //! No release of an application rewrites or prunes it, unlike an annotation. There is one for a
 //! whole namespace, so that RBAC can restrict the gateways to its name.
@@ -13,6 +13,7 @@ use slimfaas_model::function::FunctionId;
 
 use super::rollout::TemplateHash;
 use crate::kinds::SleepKind;
+use crate::mailbox;
 use crate::object::Uid;
 
 /// Name of the ConfigMap. Each value is an [`ObjectRecord`] as JSON, under the key that
@@ -31,6 +32,8 @@ pub struct NamespaceRecords {
     pub namespace: Arc<str>,
     /// The valid records.
     pub by_key: BTreeMap<String, ObjectRecord>,
+    /// A command waits in the ConfigMap's [`mailbox`].
+    pub has_commands: bool,
 }
 
 /// The record of one workload or CronJob.
@@ -46,6 +49,9 @@ pub struct ObjectRecord {
     /// The sleep that a gateway has begun, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sleep: Option<SleepRecord>,
+    /// End of the latest hold by `slimfaas wake --for`, in Unix seconds.
+    #[serde(rename = "heldUntil", skip_serializing_if = "Option::is_none")]
+    pub held_until: Option<i64>,
 }
 
 /// A pod template for which no release is waiting.
@@ -83,7 +89,9 @@ impl NamespaceRecords {
         }
 
         let entries = object.data.unwrap_or_default().into_iter();
+        let annotations = object.metadata.annotations.unwrap_or_default();
         Some(Self {
+            has_commands: mailbox::next_command(&annotations).is_some(),
             uid: object.metadata.uid?.into(),
             namespace: object.metadata.namespace?.into(),
             by_key: entries

@@ -89,11 +89,13 @@ pub(super) fn port_use(workloads: &WorkloadIndex, pod: &PodFacts) -> PortUse {
     let mut services = parsed.services.iter();
     let has_service_port = services.any(|service| !service.traits.ports.is_empty());
     let has_own_port = !pod.ports.all.is_empty() || pod.ports.annotated.is_some();
+    let can_probe = pod.serving.has_readiness_probe && pod.serving.checks.is_some();
 
     match (parsed.spec.has_routes, has_service_port) {
         (true, false) if !has_own_port => PortUse::Optional,
         (true, _) => PortUse::Calls,
         (false, true) => PortUse::Indicator,
+        (false, false) if can_probe => PortUse::Indicator,
         (false, false) => PortUse::Unused,
     }
 }

@@ -7,6 +7,7 @@ use slimfaas_kube_objects::kinds::KindInfo;
 use slimfaas_kube_objects::workload::Workload;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::plan::{BoundService, FunctionPlan, PlanInput, ServiceBinding, WorkloadTraits};
+use slimfaas_model::scaling::schedule::Schedule;
 use slimfaas_model::spec::FunctionSpec;
 
 use super::budgets::DisruptionBudgets;
@@ -107,7 +108,8 @@ impl PlanSources<'_> {
         let (Some(parsed), Some(function)) = (parsed, &workload.function) else {
             return false;
         };
-        if parsed.spec.has_routes || parsed.spec.schedule.is_some() {
+        let schedule = parsed.spec.schedule.as_ref();
+        if parsed.spec.has_routes || schedule.is_some_and(Schedule::can_wake) {
             return true;
         }
 

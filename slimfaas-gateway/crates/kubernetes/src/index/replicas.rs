@@ -15,7 +15,7 @@ use super::failures::closed_port;
 use super::pods::PodIndex;
 use super::tracked_pod::{PortUse, TrackedPod};
 use super::workloads::{TrackedWorkload, WorkloadIndex};
-use crate::readiness::ProbeTarget;
+use crate::readiness::{InitialDelay, ProbeTarget};
 
 /// The pods of a function that have not ended. A function that does not exist has none.
 #[derive(Clone, Copy)]
@@ -46,6 +46,17 @@ impl<'a> FunctionReplicas<'a> {
     /// Returns the function's pods that the gateway should probe.
     pub(crate) fn probe_targets(self) -> Vec<ProbeTarget> {
         self.iter().filter_map(TrackedPod::probe_target).collect()
+    }
+
+    /// Returns how to probe a pod that starts now. Beside a ready pod, no caller waits for it.
+    pub(crate) fn initial_delay(self) -> InitialDelay {
+        let parsed = self.function.and_then(|tracked| tracked.parsed.as_ref());
+        let may_skip = parsed.is_some_and(|parsed| parsed.spec.skips_initial_delay);
+        if may_skip && !self.has_service_endpoint() {
+            InitialDelay::Skip
+        } else {
+            InitialDelay::Observe
+        }
     }
 
     /// Returns whether kube-proxy would send connections to a pod of the function, and the pod

@@ -45,6 +45,10 @@ impl ReportSources<'_> {
         problems.extend(self.exclusions.problems(self.workloads, id));
         let routable =
             routable::replicas_routable(self.pods, self.gateways.environment, workload, parsed);
+        let steps = self
+            .pods
+            .of_workload(workload)
+            .filter_map(TrackedPod::wake_step);
 
         Some(FunctionReport {
             id: id.clone(),
@@ -56,6 +60,11 @@ impl ReportSources<'_> {
             replicas_requested: workload.replicas_requested,
             workload: WorkloadState {
                 replicas_routable: Some(routable),
+                wake_step: steps.max(),
+                has_http_probe: self
+                    .pods
+                    .of_workload(workload)
+                    .any(TrackedPod::has_http_probe),
                 lost_pods: thaws::lost_pods(self.pods, workload, &parsed.spec),
                 ..records::workload_state(
                     self.findings,

@@ -1,5 +1,6 @@
 //! Decides on which replicas other workloads can rely. They call through Services, which follow the
-//! kubelet and kube-proxy, and so lag behind the gateway's own probes.
+//! kubelet and kube-proxy, and so lag behind the gateway's own probes. While the gateways direct
+//! all of a workload's Services, `Function::replicas_routable` also counts the pods that pass those.
 
 use slimfaas_kube_objects::workload::Workload;
 use slimfaas_model::function::FunctionId;

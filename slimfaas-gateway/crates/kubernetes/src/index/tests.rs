@@ -9,15 +9,18 @@ use slimfaas_model::function::WorkloadKind;
 use slimfaas_model::plan::{Mesh, PodPorts};
 use slimfaas_model::problem::Problem;
 use slimfaas_model::scaling::autoscaler::Autoscaler;
+use slimfaas_model::scaling::workload::WakeStep;
+use slimfaas_model::service::{FunctionServices, ServiceState, ServiceStatus};
 use slimfaas_model::spec::{Pause, UpstreamProtocol};
 use slimfaas_platform::clock;
 use slimfaas_platform::clock::Tick;
+use slimfaas_registry::Registry;
 use slimfaas_registry::pod::{PodState, ThawStatus};
-use slimfaas_registry::view::{Address, BaseUrl};
+use slimfaas_registry::view::{Address, BaseUrl, Function};
 
 use super::pods::{PORT_WAIT_MAX, ROUTING_DELAY, digest};
 use super::*;
-use crate::readiness::ProbeState;
+use crate::readiness::{InitialDelay, ProbeState};
 use slimfaas_ebpf::identity::workload_digest;
 use slimfaas_kube_objects::pod::Stage;
 use std::collections::BTreeMap;
@@ -630,6 +633,94 @@ fn a_dependency_is_ready_when_its_service_routes() {
     assert_eq!(affected, [Affected::workload(id("fib"))]);
     assert!(is_routable(&index));
     assert_eq!(index.workload_ready(&id("fib")), Some(true));
+}
+
+#[test]
+fn a_member_without_a_service_is_probed_step_by_step() {
+    let mut index = index();
+    set_group(&mut index);
+    index.put_workload(stateful_set("s", "fib"));
+    index.put_pod(unready_pod("a", "StatefulSet/fib", "10.0.0.1"));
+    assert_eq!(index.replicas(&id("fib")).probe_targets().len(), 1);
+
+    for (state, step) in [
+        (ProbeState::Delayed, WakeStep::InitialDelay),
+        (ProbeState::Unready, WakeStep::Program),
+        (ProbeState::Ready, WakeStep::Kubelet),
+    ] {
+        index.put_probe_result(&uid("a"), ProbeResult { state, ..LISTENS });
+
+        let report = index.report(&id("fib")).expect("a member");
+        assert_eq!(report.workload.wake_step, Some(step));
+        assert_eq!(is_routable(&index), state == ProbeState::Ready);
+    }
+}
+
+#[test]
+fn a_namespace_skips_the_initial_delay_only_without_a_ready_pod() {
+    let delay = |index: &Index| index.replicas(&id("fib")).initial_delay();
+    let mut index = index();
+    set_group(&mut index);
+    index.put_workload(stateful_set("s", "fib"));
+    index.put_pod(unready_pod("a", "StatefulSet/fib", "10.0.0.1"));
+    assert_eq!(delay(&index), InitialDelay::Observe);
+
+    let annotations = BTreeMap::from([
+        ("SlimFaas/Group".to_owned(), "shop".to_owned()),
+        ("SlimFaas/SkipInitialDelay".to_owned(), "true".to_owned()),
+    ]);
+    index.set_namespace(DEMO, NamespaceAnnotations::of(&annotations));
+    assert_eq!(delay(&index), InitialDelay::Skip);
+
+    index.put_pod(ready_pod("b", "StatefulSet/fib", "10.0.0.2"));
+    assert_eq!(delay(&index), InitialDelay::Observe);
+}
+
+/// Returns the registry's function for a member whose pod has passed only the gateway's probe.
+fn probed_member(cluster_ip: &str, state: ServiceState, awaits_handover: bool) -> Arc<Function> {
+    let service = json!({
+        "metadata": {"uid": "v", "namespace": DEMO, "name": "front"},
+        "spec": {"selector": {"app": "fib"}, "clusterIP": cluster_ip, "ports": [{"port": 5000}]},
+    });
+    let mut index = index();
+    set_group(&mut index);
+    index.put_workload(stateful_set("s", "fib"));
+    index.set_service(&uid("v"), ServiceFacts::of(decoded(&service)));
+    index.put_pod(unready_pod("a", "StatefulSet/fib", "10.0.0.1"));
+    index.put_probe_result(&uid("a"), PASSED);
+
+    let status = ServiceStatus {
+        name: "front".to_owned(),
+        port: Some(5000),
+        state,
+        reason: String::new(),
+    };
+    let services = FunctionServices {
+        all: vec![status],
+        awaits_handover,
+        ..FunctionServices::default()
+    };
+    let id = id("fib");
+    let registry = Registry::new(DEMO);
+    registry.put(index.report(&id).expect("a member"));
+    registry.set_plan(&id, index.plan(&id).expect("a member"));
+    registry.set_services(&id, services);
+    Arc::clone(registry.view().function(&id).expect("a member"))
+}
+
+#[test]
+fn the_gateways_probe_counts_only_where_services_follow_it() {
+    for (cluster_ip, state, awaits_handover, expected) in [
+        ("10.96.0.1", ServiceState::Waking, false, true),
+        ("10.96.0.1", ServiceState::Waking, true, false),
+        ("10.96.0.1", ServiceState::Direct, false, false),
+        ("10.96.0.1", ServiceState::NotUsed, false, false),
+        ("None", ServiceState::Waking, false, false),
+    ] {
+        let member = probed_member(cluster_ip, state, awaits_handover);
+        assert_eq!(member.can_serve_group(), expected, "{cluster_ip} {state:?}");
+        assert_eq!(member.replicas_started(), 0);
+    }
 }
 
 #[test]

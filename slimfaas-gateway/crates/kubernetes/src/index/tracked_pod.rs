@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use slimfaas_kube_objects::object::Uid;
 use slimfaas_kube_objects::pod::{PodFacts, Stage};
+use slimfaas_model::scaling::workload::WakeStep;
 use slimfaas_platform::clock::{Instant, Tick};
 use slimfaas_registry::pod::PodState;
 use slimfaas_registry::start::StartPhase;
@@ -17,9 +18,9 @@ pub(super) enum PortUse {
     Calls,
     /// The function names no port. It gets calls if the port opens anyway.
     Optional,
-    /// The port is one of those behind a member's Services, and replaces a missing readiness probe.
+    /// A member's Services or its readiness probe use the port. It replaces a missing probe.
     Indicator,
-    /// The pod is a member that serves no callers.
+    /// The pod is a member that serves no callers, and that the gateway does not probe.
     Unused,
 }
 
@@ -183,6 +184,28 @@ impl TrackedPod {
             Stage::Running => Some(StartPhase::Started),
             Stage::Scheduled | Stage::Failing(_) => Some(StartPhase::Scheduled),
         }
+    }
+
+    pub(super) fn has_http_probe(&self) -> bool {
+        let mut checks = self.facts.serving.checks.iter().flatten();
+        checks.any(|check| check.path.is_some())
+    }
+
+    /// Returns the step that the pod is in, unless it has started or terminates.
+    pub(super) fn wake_step(&self) -> Option<WakeStep> {
+        match self.facts.stage {
+            _ if self.has_started() => return None,
+            Stage::Terminating | Stage::Ended => return None,
+            Stage::Pending(_) | Stage::Scheduled | Stage::Failing(_) => return Some(WakeStep::Pod),
+            Stage::Running => {}
+        }
+
+        Some(match self.probe.map(|probe| probe.state) {
+            None if self.port_use != PortUse::Unused => WakeStep::Program,
+            Some(ProbeState::Unready) if self.facts.serving.checks.is_some() => WakeStep::Program,
+            Some(ProbeState::Delayed) => WakeStep::InitialDelay,
+            None | Some(ProbeState::Unready | ProbeState::Ready) => WakeStep::Kubelet,
+        })
     }
 
     /// Returns what to probe if the pod runs, but its port is not open yet or the kubelet has not

@@ -25,6 +25,7 @@ const DEPLOYMENT: SleepKind = SleepKind::Workload(WorkloadKind::Deployment);
 
 fn record() -> ObjectRecord {
     ObjectRecord {
+        held_until: None,
         gateway: "shop".to_owned(),
         uid: "web".to_owned(),
         template: None,

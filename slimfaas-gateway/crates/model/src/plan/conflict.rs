@@ -33,7 +33,7 @@ pub enum Conflict {
     /// A member without a Service starts only with its group, which nothing would wake.
     #[error(
         "nothing could wake the group, since no member has a Service; add one, or \
-         SlimFaas/Schedule"
+         a SlimFaas/Schedule that wakes it"
     )]
     GroupUnreachable,
     /// A member without a Service starts only with its group, which Services may not wake.

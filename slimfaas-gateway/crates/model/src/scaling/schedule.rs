@@ -1,8 +1,10 @@
-//! Times of day at which a function wakes or its inactivity timeout and minimum replicas change.
+//! The calendar of a function: periods in which it is awake or off, and times of day at which it
+//! wakes or its inactivity timeout and minimum replicas change.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use chrono::NaiveTime;
+use chrono::{DateTime, NaiveDate, NaiveTime, Utc, WeekdaySet};
 use chrono_tz::Tz;
 
 /// The settings from `SlimFaas/Schedule`, which the scaler evaluates.
@@ -14,6 +16,66 @@ pub struct Schedule {
     pub wake_ups: Vec<NaiveTime>,
     /// The entries of `ScaleDownTimeout`. Sorted, one per time.
     pub entries: Vec<ScheduleEntry>,
+    /// The entries of `Periods`. Where they overlap, the first one applies.
+    pub periods: Vec<Period>,
+}
+
+impl Schedule {
+    /// Returns whether the schedule starts its function at any time, without a call.
+    pub fn can_wake(&self) -> bool {
+        let mut entries = self.entries.iter();
+        let mut periods = self.periods.iter();
+
+        !self.wake_ups.is_empty()
+            || entries.any(|entry| entry.overrides.has_minimum())
+            || periods.any(|period| period.mode == WakeMode::Awake)
+    }
+}
+
+/// A span of local time that begins on each day that matches both `days` and `dates`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Period {
+    /// The mode during the period; never [`WakeMode::Held`].
+    pub mode: WakeMode,
+    /// The days of the week on which the period begins.
+    pub days: WeekdaySet,
+    /// The dates on which the period begins.
+    pub dates: Vec<RangeInclusive<NaiveDate>>,
+    /// Start of the period.
+    pub from: NaiveTime,
+    /// End of the period. It is on the next day unless it is later than `from`.
+    pub to: NaiveTime,
+}
+
+/// The rule by which a function or a group wakes. The greatest one among its members applies to a
+/// group.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum WakeMode {
+    /// Calls neither wake it nor keep it awake.
+    Off,
+    /// It runs while it is used.
+    #[default]
+    OnDemand,
+    /// Its schedule keeps it awake.
+    Awake,
+    /// A person keeps it awake, with `slimfaas wake --for`.
+    Held,
+}
+
+impl WakeMode {
+    /// Returns whether the function runs even if it is not used.
+    pub fn keeps_awake(self) -> bool {
+        matches!(self, Self::Awake | Self::Held)
+    }
+}
+
+/// The mode that is in force, with its end.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct CalendarState {
+    /// The present mode.
+    pub mode: WakeMode,
+    /// End of the mode, if it is known to be within a week.
+    pub until: Option<DateTime<Utc>>,
 }
 
 /// Settings that apply from a time of day on.
@@ -34,4 +96,11 @@ pub struct ScheduleOverrides {
     pub replicas_min: Option<u32>,
     /// Minimum replicas while the function is in use.
     pub replicas_at_start: Option<u32>,
+}
+
+impl ScheduleOverrides {
+    /// Returns whether these settings keep a replica running without calls.
+    pub fn has_minimum(self) -> bool {
+        self.replicas_min.is_some_and(|replicas| replicas > 0)
+    }
 }

@@ -9,6 +9,8 @@ use std::time::Duration;
 pub struct WorkloadState {
     /// The record of the present sleep, if a gateway has removed replicas that should come back.
     pub sleep: Option<RecordedSleep>,
+    /// End of the latest hold by `slimfaas wake --for`, in Unix seconds. It may have passed.
+    pub held_until: Option<i64>,
     /// The workload is a member that its owner has scaled to zero, so no wake starts it.
     pub is_stopped_by_owner: bool,
     /// The progress of the latest change to the pod template.
@@ -24,6 +26,10 @@ pub struct WorkloadState {
     /// Replicas that other workloads can rely on: Kubernetes reports them as ready, and their
     /// Services route to them. `None` if these are the gateway's own endpoints.
     pub replicas_routable: Option<u32>,
+    /// The step of the most advanced pod that is still starting.
+    pub wake_step: Option<WakeStep>,
+    /// One of the probes that the gateway runs sends an HTTP request.
+    pub has_http_probe: bool,
     /// Name of an unfinished Job of the member's group.
     pub running_job: Option<Arc<str>>,
     /// Pods of a freezable function whose node is not ready, or that do not answer after a thaw.
@@ -33,6 +39,22 @@ pub struct WorkloadState {
     pub can_surge: bool,
     /// The GitOps tool that manages the workload.
     pub gitops: Option<GitOpsTool>,
+}
+
+/// The steps from a request for replicas until other workloads can use them, in order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::Display)]
+#[strum(serialize_all = "kebab-case")]
+pub enum WakeStep {
+    /// The pod is created and scheduled, gets its image and volumes, and runs its init containers.
+    Pod,
+    /// The program runs, but does not listen or pass its probes yet.
+    Program,
+    /// The program listens, but a probe's `initialDelaySeconds` have not passed.
+    InitialDelay,
+    /// Only the kubelet can report the pod as ready.
+    Kubelet,
+    /// The pod is ready, but not all nodes send connections to it yet.
+    Routing,
 }
 
 /// The facts that a gateway has recorded in Kubernetes before it put a workload to sleep.

@@ -53,6 +53,8 @@ pub struct Gateway {
     pub origin_policy: OriginPolicy,
     /// Serves common HTTP/1.1 calls without hyper.
     pub fast_path: bool,
+    /// Template that replaces the built-in waiting page.
+    pub waiting_page: Option<String>,
     /// A listening port with access control of its own, and its guard.
     pub guarded_port: Option<(u16, Box<dyn PortGuard>)>,
     /// Size limits and timeouts of requests and connections.

@@ -19,7 +19,7 @@ use slimfaas_registry::start::ColdStart;
 use slimfaas_registry::view::Function;
 
 /// Values of `Rejection::name`.
-const REASONS: [&str; 38] = [
+const REASONS: [&str; 39] = [
     "not-found",
     "method-not-allowed",
     "bad-request",
@@ -42,6 +42,7 @@ const REASONS: [&str; 38] = [
     "start-failed",
     "circular-wait",
     "paused",
+    "scheduled-off",
     "slot-timeout",
     "queue-full",
     "storage-full",

@@ -187,10 +187,13 @@ async fn until_serving(
 }
 
 fn check_not_stopped(function: &Function) -> Result<(), Rejection> {
-    match function.spec.pause {
-        Some(Pause::Stopped) => Err(Rejection::Paused),
-        Some(Pause::Up) | None => Ok(()),
+    if function.spec.pause == Some(Pause::Stopped) {
+        return Err(Rejection::Paused);
     }
+    if function.live.decision().is_off() {
+        return Err(Rejection::ScheduledOff);
+    }
+    Ok(())
 }
 
 /// Returns whether the function's group, or else the function itself, should be running.

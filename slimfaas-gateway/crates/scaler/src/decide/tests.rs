@@ -28,6 +28,7 @@ fn quiet(spec: &FunctionSpec) -> ScaleInput<'_> {
         replicas_ready: 0,
         waiting: 0,
         in_flight: 0,
+        open_attempts: 0,
         has_direct_connections: false,
         has_unknown_connections: false,
         workload: WorkloadState::default(),

@@ -629,6 +629,7 @@ async fn a_schedule_wakes_at_its_time() {
     let schedule = Schedule {
         zone: chrono_tz::UTC,
         wake_ups: vec![noon],
+        periods: Vec::new(),
         entries: Vec::new(),
     };
     let scheduled = FunctionSpec {

@@ -12,6 +12,9 @@ pub(crate) fn check(
     oracle: &SleepOracle,
     time: &mut Timeline,
 ) -> Checked {
+    if oracle.ignores_calls {
+        return Ok(());
+    }
     let Some(since) = callers.in_use_since() else {
         return Ok(());
     };

@@ -182,6 +182,7 @@ fn schedule() -> impl Strategy<Value = Schedule> {
         .prop_map(|(zone, wake_ups, timeouts)| Schedule {
             zone,
             wake_ups: wake_ups.into_iter().collect(),
+            periods: Vec::new(),
             entries: timeouts
                 .into_iter()
                 .map(|(from, overrides)| ScheduleEntry { from, overrides })

@@ -127,6 +127,7 @@ fn gateway(registry: &Arc<Registry>) -> Gateway {
         trusted_proxies: Vec::new(),
         proxy_warnings: ProxyWarnings::new(Arc::new(Inert)),
         hides_private: false,
+        waiting_page: None,
         stats: TrafficStats::register(&Instruments::default(), registry),
         tracer: None,
         shutdown: ShutdownFlag::default(),

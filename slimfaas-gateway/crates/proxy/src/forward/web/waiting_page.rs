@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use http::{HeaderValue, Response, StatusCode, header};
+use slimfaas_config::waiting_page::PLACEHOLDERS;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::scaling::group::GroupPhase;
 use slimfaas_platform::clock;
@@ -29,16 +30,18 @@ const FAILED_RELOAD_SECS: u32 = 10;
 /// Maximum number of members that the estimate of one page reads.
 const ESTIMATED_MEMBERS_MAX: usize = 64;
 
-const TEMPLATE: &str = include_str!("waiting_page.html");
-const POLICY: &str =
-    "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; img-src data:";
+const BUILT_IN_TEMPLATE: &str = include_str!("waiting_page.html");
+
+/// The page has the origin of the application, so it may load no script from elsewhere.
+const POLICY: &str = "default-src 'none'; style-src 'unsafe-inline' https:; \
+                      script-src 'unsafe-inline'; img-src data: https:; font-src data: https:";
 
 /// Range of the estimated seconds left in which a start is described as almost complete.
 const ALMOST_READY_SECS: Range<f64> = -3.0..1.5;
 
 /// Returns whether a browser that loads a page of the function may get the waiting page.
 pub(crate) fn applies(function: &Function) -> bool {
-    function.spec.web.has_waiting_page && !function.is_awake()
+    !function.is_awake() && function.spec.web.has_waiting_page
 }
 
 /// Wakes the function and waits briefly for it. [`from_rejection`] turns a failure into the page.
@@ -56,8 +59,8 @@ pub(crate) async fn wait(
     Ok(ready)
 }
 
-/// Returns the page for a function that is starting or has failed to, and passes on other
-/// rejections.
+/// Returns the page for a function that is starting, has failed to start or is off, and passes on
+/// other rejections.
 pub(crate) fn from_rejection(
     gateway: &Gateway,
     function: &Function,
@@ -90,9 +93,17 @@ pub(crate) fn from_rejection(
             text: "This page will try again in a few seconds.".to_owned(),
             reload_secs: FAILED_RELOAD_SECS,
         },
+        Rejection::ScheduledOff => PageContent {
+            state: "off",
+            title: "The application is off",
+            text: "Its schedule will turn it on again, and its owner can start it sooner."
+                .to_owned(),
+            reload_secs: FAILED_RELOAD_SECS,
+        },
         _ => return Err(rejection),
     };
     Ok(render(
+        gateway.waiting_page.as_deref().unwrap_or(BUILT_IN_TEMPLATE),
         &content,
         &progress_attributes(elapsed, previous_duration),
     ))
@@ -152,13 +163,21 @@ fn progress_attributes(elapsed: Duration, previous: Option<Duration>) -> String 
     }
 }
 
-fn render(content: &PageContent, progress: &str) -> Response<Body> {
-    let html = TEMPLATE
-        .replace("{state}", content.state)
-        .replace("{title}", content.title)
-        .replace("{text}", &content.text)
-        .replace("{value}", progress)
-        .replace("{reload}", &content.reload_secs.to_string());
+fn render(template: &str, content: &PageContent, progress: &str) -> Response<Body> {
+    let values: [&str; PLACEHOLDERS.len()] =
+        [content.state, content.title, &content.text, progress];
+    let mut html = template.to_owned();
+    for (placeholder, value) in PLACEHOLDERS.into_iter().zip(values) {
+        html = html.replace(placeholder, &escape_html(value));
+    }
+
+    // Browsers also run what follows `</html>`, so every template reloads.
+    let secs = content.reload_secs;
+    html += &format!(
+        "<noscript><meta http-equiv=refresh content={secs}></noscript>\n\
+         <script>setTimeout(() => location.reload(), {secs}000)</script>\n"
+    );
+
     let mut response = Response::new(Body::full(html));
     *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
 
@@ -175,6 +194,14 @@ fn render(content: &PageContent, progress: &str) -> Response<Body> {
         HeaderValue::from_static(POLICY),
     );
     response
+}
+
+/// Escapes text for an element or a quoted attribute.
+fn escape_html(text: &str) -> String {
+    text.replace('&', "&amp;")
+        .replace('<', "&lt;")
+        .replace('"', "&quot;")
+        .replace('\'', "&#39;")
 }
 
 /// Counts the members that a group's start waits for. Their names are private.
@@ -200,6 +227,11 @@ fn describe(elapsed: Duration, previous: Option<Duration>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn escapes_markup() {
+        assert_eq!(escape_html("<a \"&'"), "&lt;a &quot;&amp;&#39;");
+    }
 
     #[test]
     fn estimates_from_the_previous_start() {

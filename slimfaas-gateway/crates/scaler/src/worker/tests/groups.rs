@@ -1,10 +1,13 @@
 //! The clock, the start and the stop of groups.
 
+use chrono::{NaiveDate, NaiveTime, WeekdaySet};
 use slimfaas_model::agent::PodConnections;
 use slimfaas_model::plan::{PodDrain, SleepMethod};
 use slimfaas_model::scaling::group::{EXTENDED_GRACE_PERIOD, GroupPhase};
+use slimfaas_model::scaling::schedule::{Period, ScheduleEntry, ScheduleOverrides, WakeMode};
 use slimfaas_model::scaling::workload::{RecordedSleep, Rollout};
 use slimfaas_model::spec::Pause;
+use slimfaas_registry::usage::QueueCounts;
 
 use super::*;
 
@@ -483,4 +486,75 @@ async fn a_start_that_was_taken_back_follows_the_stop() {
     running.set_state("web", stopping(false));
     pass_seconds(1).await;
     assert_eq!(running.orchestrator.requested("web"), 1);
+}
+
+fn scheduled_member(entries: Vec<ScheduleEntry>, periods: Vec<Period>) -> FunctionSpec {
+    let schedule = Schedule {
+        zone: chrono_tz::UTC,
+        wake_ups: Vec::new(),
+        entries,
+        periods,
+    };
+    FunctionSpec {
+        schedule: Some(schedule),
+        ..member("")
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_off_period_rejects_new_calls_and_lets_queued_ones_end() {
+    let always_off = Period {
+        mode: WakeMode::Off,
+        days: WeekdaySet::ALL,
+        dates: vec![NaiveDate::MIN..=NaiveDate::MAX],
+        from: NaiveTime::MIN,
+        to: NaiveTime::MIN,
+    };
+    let running = woken(&[("db", scheduled_member(Vec::new(), vec![always_off]))]).await;
+    running.check_group(GroupPhase::Asleep, &[]);
+
+    let held = WorkloadState {
+        held_until: Some(i32::MAX.into()),
+        ..WorkloadState::default()
+    };
+    running.set_state("api", held);
+    pass_seconds(1).await;
+    running.become_ready(&["api", "db", "web"]).await;
+    assert!(running.serves_outside());
+
+    let web = running.orchestrator.function("web");
+    let backlog = QueueCounts {
+        pending: 100,
+        ..QueueCounts::default()
+    };
+    web.live.publish_queue(QueueCounts {
+        running: 1,
+        ..backlog
+    });
+    running.set_state("api", WorkloadState::default());
+    pass_seconds(1000).await;
+    running.check_group(GroupPhase::Awake, &["api", "db", "web"]);
+    assert!(!running.serves_outside());
+
+    web.live.publish_queue(backlog);
+    pass_seconds(6).await;
+    running.check_group(GroupPhase::Asleep, &[]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_group_at_its_scheduled_minimum_is_awake() {
+    let overrides = ScheduleOverrides {
+        replicas_min: Some(1),
+        ..ScheduleOverrides::default()
+    };
+    let entry = ScheduleEntry {
+        from: NaiveTime::MIN,
+        overrides,
+    };
+    let running = start(&[("web", scheduled_member(vec![entry], Vec::new()))]);
+
+    pass_seconds(1).await;
+    running.become_ready(&["web"]).await;
+    pass_seconds(1000).await;
+    running.check_group(GroupPhase::Awake, &["web"]);
 }

@@ -46,6 +46,16 @@ pub struct GroupOverview {
     pub last_wake: Vec<MemberWake>,
 }
 
+impl GroupOverview {
+    /// Returns the phase for people to read, in which a group with running pods is not asleep.
+    pub fn displayed_phase(&self) -> GroupPhase {
+        match self.phase {
+            GroupPhase::Asleep if self.state != FunctionState::Asleep => GroupPhase::Idle,
+            phase => phase,
+        }
+    }
+}
+
 /// The start of one member during a wake of its group.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]

@@ -130,7 +130,7 @@ impl WhyPage {
         self.push_title(
             &format!("group/{}", group.name),
             group.state,
-            &group.phase.to_string(),
+            &group.displayed_phase().to_string(),
         );
         self.push_paragraph(&group_summary(group));
 

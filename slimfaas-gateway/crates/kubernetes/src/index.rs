@@ -21,6 +21,7 @@
 //! - `replicas`: what the pods of one function do and request;
 //! - `routable`: on which replicas other workloads can rely;
 //! - `thaws`: which frozen pods do not come back;
+//! - `unmanaged`: which pods keep running beside a group;
 //! - `plans` and `reports`: what the registry should hold;
 //! - `remedies`: which change would let a Service wake a function;
 //! - `addresses`: which addresses must wake a function;
@@ -50,9 +51,10 @@ mod routable;
 mod services;
 mod thaws;
 pub(crate) mod tracked_pod;
+mod unmanaged;
 mod workloads;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -76,6 +78,7 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::net::peer::DesiredNodes;
 use slimfaas_model::plan::{FunctionPlan, ServiceRoute};
 use slimfaas_model::problem::Problem;
+use slimfaas_model::scaling::group::GroupId;
 use slimfaas_model::spec::Dependency;
 use slimfaas_platform::clock::{Instant, Tick};
 use slimfaas_registry::listing::Listing;
@@ -588,6 +591,18 @@ impl Index {
     /// there is no workload of this name.
     fn workload_ready(&self, id: &FunctionId) -> Option<bool> {
         routable::workload_ready(&self.workloads, &self.pods, &self.services, id)
+    }
+
+    /// Returns the owners of the pods that no gateway can stop, for each group that has any.
+    pub(crate) fn unmanaged_owners(&self) -> BTreeMap<GroupId, Arc<[String]>> {
+        let mut by_group = BTreeMap::new();
+        for group in self.namespaces.groups() {
+            let owners = unmanaged::owners(&self.workloads, &self.pods, &group.namespace);
+            if !owners.is_empty() {
+                by_group.insert(group, owners);
+            }
+        }
+        by_group
     }
 
     /// Returns why a workload lacks ready replicas at `now`, in Unix seconds.

@@ -37,6 +37,8 @@ struct GroupOutlook {
     sleeps_in: Option<Duration>,
     /// Time until the last pod with a long grace period is killed.
     drain_left: Option<Duration>,
+    /// The members and other objects whose pods run.
+    still_up: Vec<String>,
     is_sleep_requested: bool,
     calendar: CalendarState,
 }
@@ -58,12 +60,13 @@ impl History {
         let running_job = members
             .iter()
             .find_map(|member| member.workload.running_job.as_deref());
+        let outlook = outlook(members, &explanations);
 
         let mut group = GroupOverview {
             name: id.name.to_string(),
             namespace: id.namespace.to_string(),
             phase: decision.phase,
-            state: state(decision.phase, &overviews),
+            state: state(decision.phase, &overviews, &outlook),
             reason: String::new(),
             kept_up_by: kept_up_by(&decision, members),
             awaited: decision
@@ -82,7 +85,7 @@ impl History {
             members: overviews,
             last_wake: last_wake::of_members(members),
         };
-        group.reason = describe(&group, &outlook(members, &explanations));
+        group.reason = describe(&group, &outlook);
         Some(group)
     }
 
@@ -131,14 +134,16 @@ fn member_overview(member: &Function, explanation: &Explanation) -> MemberOvervi
     }
 }
 
-fn state(phase: GroupPhase, members: &[MemberOverview]) -> FunctionState {
+fn state(phase: GroupPhase, members: &[MemberOverview], outlook: &GroupOutlook) -> FunctionState {
     if members.iter().any(|member| member.failing) {
         return FunctionState::Attention;
     }
     match phase {
         GroupPhase::Starting => FunctionState::Starting,
-        GroupPhase::Awake | GroupPhase::Stopping | GroupPhase::Idle => FunctionState::Awake,
-        GroupPhase::Asleep => FunctionState::Asleep,
+        GroupPhase::Asleep if outlook.still_up.is_empty() => FunctionState::Asleep,
+        GroupPhase::Awake | GroupPhase::Stopping | GroupPhase::Idle | GroupPhase::Asleep => {
+            FunctionState::Awake
+        }
     }
 }
 
@@ -243,10 +248,24 @@ fn outlook(members: &[Arc<Function>], explanations: &[Explanation]) -> GroupOutl
             .first()
             .map(|member| member.live.decision().calendar)
             .unwrap_or_default(),
+        still_up: still_up(members, explanations),
         is_sleep_requested: members
             .iter()
             .any(|member| member.live.sleep_requested_at().is_some()),
     }
+}
+
+fn still_up(members: &[Arc<Function>], explanations: &[Explanation]) -> Vec<String> {
+    let mut names = Vec::new();
+    for (member, explanation) in members.iter().zip(explanations) {
+        if member.replicas_requested > 0 && explanation.state != FunctionState::Asleep {
+            names.push(member.id.name.to_string());
+        }
+    }
+    if let Some(member) = members.first() {
+        names.extend_from_slice(&member.workload.unmanaged_owners);
+    }
+    names
 }
 
 /// Explains the phase of a group, and names the members that differ from it.
@@ -282,7 +301,7 @@ fn describe_phase(group: &GroupOverview, outlook: &GroupOutlook) -> String {
         GroupPhase::Awake => describe_awake(group, outlook),
         GroupPhase::Stopping => describe_stopping(group, outlook),
         GroupPhase::Idle => "Not in use, but all its members have to stay up.".to_owned(),
-        GroupPhase::Asleep => describe_asleep(group, outlook),
+        GroupPhase::Asleep => describe_asleep(outlook),
     }
 }
 
@@ -322,14 +341,16 @@ fn describe_stopping(group: &GroupOverview, outlook: &GroupOutlook) -> String {
     }
 }
 
-fn describe_asleep(group: &GroupOverview, outlook: &GroupOutlook) -> String {
+fn describe_asleep(outlook: &GroupOutlook) -> String {
     let begin = match outlook.asleep_for {
+        _ if !outlook.still_up.is_empty() => "Not in use, and partly stopped.".to_owned(),
         Some(time) => format!("{}.", asleep_for(time)),
         None => "Asleep.".to_owned(),
     };
-    let still_up = member_list_suffix(group, "Still up", |member| {
-        member.number_requested > 0 && member.state != FunctionState::Asleep
-    });
+    let still_up = match join_names(&outlook.still_up) {
+        Some(names) => format!(" Still up: {names}."),
+        None => String::new(),
+    };
     if outlook.calendar.mode == WakeMode::Off {
         return format!("{begin}{still_up}");
     }
@@ -525,10 +546,23 @@ mod tests {
 
         assert_eq!(
             group.reason,
-            "Asleep for 2 h. Wakes on the next request. Still up: db."
+            "Not in use, and partly stopped. Wakes on the next request. Still up: db."
         );
         assert_eq!(group.hours_slept.to_string(), "2.5");
         assert_eq!(group.saved_requests.cpu_millis, 300);
         assert_eq!(group.members[0].state, FunctionState::Awake);
+    }
+
+    #[test]
+    fn a_group_beside_unmanaged_pods_is_not_called_asleep() {
+        let mut web = stopped("web");
+        web.workload.unmanaged_owners = ["Cluster pg".to_owned()].into();
+
+        let partly = explain(GroupPhase::Asleep, &[], vec![web]);
+        let wholly = explain(GroupPhase::Asleep, &[], vec![stopped("web")]);
+
+        assert!(partly.reason.ends_with("Still up: Cluster pg."));
+        assert_eq!(partly.displayed_phase(), GroupPhase::Idle);
+        assert_eq!(wholly.displayed_phase(), GroupPhase::Asleep);
     }
 }

@@ -81,7 +81,7 @@ fn group_row(group: &GroupOverview, list: &[ReceivedFunction]) -> [String; 7] {
         .filter(|member| member.number_ready > 0);
     [
         format!("group/{}", qualified(&group.name, &group.namespace, list)),
-        group.phase.to_string(),
+        group.displayed_phase().to_string(),
         format!("{}/{}", ready.count(), group.members.len()),
         EMPTY_CELL.to_owned(),
         EMPTY_CELL.to_owned(),

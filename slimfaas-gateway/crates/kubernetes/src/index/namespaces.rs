@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use slimfaas_config::annotations::NamespaceAnnotations;
+use slimfaas_config::annotations::{NamespaceAnnotations, group_name};
+use slimfaas_model::scaling::group::GroupId;
 use slimfaas_registry::listing::Listing;
 
 /// The namespaces that a gateway serves at one time.
@@ -109,6 +110,21 @@ impl NamespaceIndex {
             .get(name)
             .and_then(Option::as_ref)
             .unwrap_or(&NONE)
+    }
+
+    /// Returns the groups that consist of a whole namespace.
+    pub(super) fn groups(&self) -> impl Iterator<Item = GroupId> {
+        self.annotations
+            .iter()
+            .filter_map(|(namespace, annotations)| {
+                let inherited = annotations
+                    .as_ref()?
+                    .apply_to(&BTreeMap::new(), &BTreeMap::new())?;
+                Some(GroupId {
+                    namespace: Arc::clone(namespace),
+                    name: group_name(&inherited)?.into(),
+                })
+            })
     }
 
     /// Returns whether the objects and the annotations of a namespace are known. If not, any of its

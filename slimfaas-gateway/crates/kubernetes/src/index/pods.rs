@@ -166,6 +166,14 @@ impl PodIndex {
         self.by_owner.get(owner).filter_map(|uid| self.get(uid))
     }
 
+    /// Returns the pods of a namespace, including those that have ended.
+    pub(super) fn in_namespace(&self, namespace: &str) -> impl Iterator<Item = &PodFacts> {
+        self.by_owner
+            .starting_at(PodOwner::new(namespace, "", ""))
+            .take_while(move |(owner, _)| *owner.namespace == *namespace)
+            .filter_map(|(_, uid)| self.get(uid))
+    }
+
     /// Returns the only pod with this IP.
     pub(crate) fn at(&self, ip: IpAddr) -> Option<&PodFacts> {
         let mut uids = self.by_ip.get(&ip);

@@ -87,6 +87,8 @@ pub(crate) struct ReconcilerFindings {
     pub(crate) without_fallback: BTreeSet<Uid>,
     /// The name of one unfinished Job, by group.
     pub(crate) running_jobs: BTreeMap<GroupId, Arc<str>>,
+    /// The owners of the pods that no gateway can stop, by group.
+    pub(crate) unmanaged_owners: BTreeMap<GroupId, Arc<[String]>>,
 }
 
 /// Returns the state of a function's workload, without the counts of its pods.
@@ -131,10 +133,14 @@ pub(super) fn workload_state(
         .filter_map(|pod| pod.facts.terminating_until)
         .max();
 
-    let running_job = spec.group.clone().and_then(|name| {
+    let group = spec.group.clone().map(|name| {
         let namespace = Arc::clone(&workload.id.namespace);
-        findings.running_jobs.get(&GroupId { namespace, name })
+        GroupId { namespace, name }
     });
+    let running_job = group
+        .as_ref()
+        .and_then(|group| findings.running_jobs.get(group));
+    let unmanaged_owners = group.and_then(|group| findings.unmanaged_owners.get(&group));
 
     WorkloadState {
         sleep,
@@ -149,6 +155,7 @@ pub(super) fn workload_state(
         awaits_stop: would_overlap || owner_stop == Some(OwnerStop::Suspected),
         terminating_until,
         running_job: running_job.cloned(),
+        unmanaged_owners: unmanaged_owners.cloned().unwrap_or_default(),
         can_surge: workload.can_surge,
         gitops: workload.lifecycle.gitops,
         ..WorkloadState::default()

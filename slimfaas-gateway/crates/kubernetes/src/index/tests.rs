@@ -1217,3 +1217,27 @@ fn an_ingress_with_ip_targets_marks_its_service_for_as_long_as_it_exists() {
     assert_eq!(index.remove_ingress(&DEMO.into()), [id("fib")]);
     assert!(!is_targeted(&index));
 }
+
+fn index_with_group() -> Index {
+    let group = [("SlimFaas/Group".to_owned(), DEMO.to_owned())];
+    let mut index = index();
+    index.set_namespace(DEMO, NamespaceAnnotations::of(&group.into()));
+    index
+}
+
+#[test]
+fn names_the_owners_of_pods_that_no_gateway_can_stop() {
+    let mut index = index_with_group();
+    index.put_workload(stateful_set("u", "db"));
+    for (uid, controller) in [
+        ("1", "StatefulSet/db"),
+        ("2", "Job/backup"),
+        ("3", "Cluster/pg"),
+        ("4", "Cluster/pg"),
+    ] {
+        index.put_pod(ready_pod(uid, controller, &format!("10.0.0.{uid}")));
+    }
+
+    let (_, owners) = index.unmanaged_owners().pop_first().unwrap();
+    assert_eq!(*owners, ["Cluster pg"]);
+}

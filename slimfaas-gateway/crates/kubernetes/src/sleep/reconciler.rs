@@ -255,7 +255,10 @@ impl SleepReconciler {
     }
 
     fn collect_findings(&self, index: &Index) -> ReconcilerFindings {
-        let mut findings = ReconcilerFindings::default();
+        let mut findings = ReconcilerFindings {
+            unmanaged_owners: index.unmanaged_owners(),
+            ..ReconcilerFindings::default()
+        };
         for (uid, tracker) in self
             .rollouts
             .iter()

@@ -32,6 +32,8 @@ pub struct WorkloadState {
     pub has_http_probe: bool,
     /// Name of an unfinished Job of the member's group.
     pub running_job: Option<Arc<str>>,
+    /// Kinds and names of the objects in the group's namespace whose pods no gateway can stop.
+    pub unmanaged_owners: Arc<[String]>,
     /// Pods of a freezable function whose node is not ready, or that do not answer after a thaw.
     /// Kubernetes replaces the former only after minutes.
     pub lost_pods: u32,

@@ -182,16 +182,24 @@ impl ObservedState {
         // A new slice suggests that a gateway has got its RoleBinding.
         let has_expired =
             !self.services.contains(&uid) && self.authority.expire_denials(&namespace);
-        let impact = if self.authority.tracks(&namespace) && !has_expired {
-            PolicyImpact::Unaffected
-        } else {
+        let impact = if !self.authority.tracks(&namespace) || has_expired {
             PolicyImpact::Authority
+        } else {
+            self.impact_of_operator_ports(&uid, &slice.operator_ports)
         };
 
         if let Some(limit) = self.services.put_slice(uid, slice) {
             self.exceeded.insert(limit, namespace);
         }
         impact
+    }
+
+    fn impact_of_operator_ports(&self, slice_uid: &str, ports: &[u16]) -> PolicyImpact {
+        if self.services.operator_ports_in(slice_uid) == ports {
+            PolicyImpact::Unaffected
+        } else {
+            PolicyImpact::Node
+        }
     }
 
     fn put_installation(&mut self, installation: Installation, account: InstallationAccount) {
@@ -221,8 +229,9 @@ impl ObservedState {
     fn remove(&mut self, watch: AgentWatch, uid: Arc<str>) -> PolicyImpact {
         match watch {
             AgentWatch::Services | AgentWatch::Slices => {
+                let impact = self.impact_of_operator_ports(&uid, &[]);
                 self.services.remove(&uid);
-                PolicyImpact::Unaffected
+                impact
             }
             // The end of its group arrives as `NodeChange::Group`.
             AgentWatch::AllNamespaces => {

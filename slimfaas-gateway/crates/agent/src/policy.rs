@@ -1,5 +1,5 @@
 //! Derives the contents of the kernel's maps from the observed state. Gateways have no influence on
-//! them. Pure.
+//! who may connect. Pure.
 //!
 //! `hold` bounds the wait of new pods, about which nothing is known yet.
 
@@ -258,6 +258,7 @@ impl LocalPlanner<'_> {
             }
 
             self.add_ports(cgroup, access);
+            self.add_operator_ports(pod, cgroup);
             self.add_rules(cgroup, rules);
             guard_flags(access)
         } else {
@@ -311,6 +312,16 @@ impl LocalPlanner<'_> {
             if access.only_serves_metrics(port) {
                 self.add_port_flags(pod, port, PortFlags::NO_CALLS);
             }
+        }
+    }
+
+    /// Keeps the connections of a member's operator from counting as use. This grants no access.
+    fn add_operator_ports(&mut self, pod: &NodePod, cgroup: CgroupId) {
+        if pod.is_function {
+            return;
+        }
+        for &port in self.observed.services.operator_ports(&pod.owner) {
+            self.add_port_flags(cgroup, port, PortFlags::NO_CALLS);
         }
     }
 

@@ -363,6 +363,23 @@ impl ObservedServices {
         }
     }
 
+    /// Returns the ports to which the operator of a workload connects. All its slices name the same.
+    pub(crate) fn operator_ports(&self, workload: &PodOwner) -> &[u16] {
+        let of_namespace = self.slices.get(&workload.namespace).into_iter();
+        of_namespace
+            .flat_map(BTreeMap::values)
+            .find(|(_, slice)| slice.function.name == workload.name)
+            .map_or(&[], |(_, slice)| &slice.operator_ports)
+    }
+
+    /// Returns the operator's ports in the slice with this UID, if it is known.
+    pub(crate) fn operator_ports_in(&self, uid: &str) -> &[u16] {
+        self.names
+            .get(uid)
+            .and_then(|object| self.slices.get(&object.namespace)?.get(&object.name))
+            .map_or(&[], |(_, slice)| &slice.operator_ports)
+    }
+
     /// Returns the namespaces that have slices.
     pub(crate) fn namespaces(&self) -> impl Iterator<Item = Arc<str>> {
         self.slices.keys().cloned()

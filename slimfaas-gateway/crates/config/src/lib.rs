@@ -2,8 +2,8 @@
 //!
 //! Start with [`Config`], which [`mod@env`] loads from environment variables. [`annotations`]
 //! parses the settings of functions, and [`jobs`] those of jobs. [`fixed_functions`], [`otlp`],
-//! [`url_template`] and [`waiting_page`] cover individual options. [`plural`] formats counts for
-//! all messages.
+//! [`url_template`], [`waiting_page`] and [`workload_kinds`] cover individual options. [`plural`]
+//! formats counts for all messages.
 //!
 //! The tables in `env` and `annotations` also generate `docs/reference/configuration.md` and
 //! `docs/reference/annotations.md`.
@@ -22,6 +22,7 @@ pub mod suggest;
 mod text;
 pub mod url_template;
 pub mod waiting_page;
+pub mod workload_kinds;
 
 pub use crate::event_targets::{EventTarget, EventTargetError};
 pub use crate::settings::{

@@ -3,14 +3,15 @@
 //! Watches, scale requests, Events and the permissions that `slimfaas check` expects follow from
 //! them, and from the custom kinds in `SlimFaas__WorkloadKinds`.
 //!
-//! A kind that works differently needs a [`StopMethod`] and a `StateReader`, which
-//! [`KindInfo::of`] selects. Its pods are those that it controls, directly or through ReplicaSets.
+//! [`KindInfo::of`] selects a kind's [`StopMethod`] and `StateReader`. Its pods are those that it
+//! controls, directly or through ReplicaSets.
 
 use k8s_openapi::api::batch::v1::CronJob;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ManagedFieldsEntry;
 use kube::api::{ApiResource, GroupVersionKind};
 use serde_json::{Value, json};
 use slimfaas_model::function::{CustomKind, WorkloadKind};
+use slimfaas_model::scaling::operator::{FieldValue, OperatorRow, StopPatch};
 
 /// The kinds that run their pods through ReplicaSets, each with the label that it sets on them. A
 /// ReplicaSet is named after its owner, a hyphen and the label's value.
@@ -20,75 +21,82 @@ pub(crate) const REPLICA_SET_OWNERS: [(&str, &str); 2] = [
 ];
 
 /// A reversible patch of one field, which stops an object at zero replicas and otherwise starts it.
-pub struct StopMethod {
-    /// The subresource that receives the patch; `None` for the object itself.
-    pub subresource: Option<&'static str>,
-    /// The API version of that resource, for server-side apply.
-    pub api_version: &'static str,
-    /// The kind of that resource.
-    pub kind: &'static str,
-    /// The keys that lead to the field.
-    field: &'static [&'static str],
-    /// Returns the field's value for a number of replicas.
-    value_for: fn(u32) -> Value,
-    /// The inverse of `value_for`.
-    replicas_for: fn(&Value) -> Option<u32>,
-    /// The number of replicas at which the API server omits the field.
-    omitted_at: Option<u32>,
+#[derive(Clone, Copy)]
+pub enum StopMethod {
+    /// Sets the replicas through the `scale` subresource.
+    Scale,
+    /// Suspends a CronJob, which counts as one replica while it may run.
+    Suspend,
+    /// Sets the field in a row. The resource counts as one replica while that has any other value.
+    Operator(&'static StopPatch),
 }
 
-/// Stops and starts a workload through its `scale` subresource.
-pub const SCALE: StopMethod = StopMethod {
-    subresource: Some("scale"),
-    api_version: "autoscaling/v1",
-    kind: "Scale",
-    field: &["spec", "replicas"],
-    value_for: |replicas| json!(replicas),
-    replicas_for: |value| value.as_u64()?.try_into().ok(),
-    omitted_at: Some(0),
-};
-
-/// Suspends and resumes a CronJob, which counts as one replica while it may run.
-pub const SUSPEND: StopMethod = StopMethod {
-    subresource: None,
-    api_version: "batch/v1",
-    kind: "CronJob",
-    field: &["spec", "suspend"],
-    value_for: |replicas| json!(replicas == 0),
-    replicas_for: |value| Some(u32::from(!value.as_bool()?)),
-    omitted_at: None,
-};
-
 impl StopMethod {
-    /// Adds the change to `replicas` to a merge patch.
-    pub fn set(&self, patch: &mut Value, replicas: u32) {
-        let field = self
-            .field
-            .iter()
-            .fold(patch, |parent, key| &mut parent[*key]);
-        *field = (self.value_for)(replicas);
+    /// Returns the subresource that receives the patch; `None` for the object itself.
+    pub fn subresource(&self) -> Option<&'static str> {
+        match self {
+            Self::Scale => Some("scale"),
+            Self::Suspend | Self::Operator(_) => None,
+        }
     }
 
-    /// Returns a JSON patch that sets the replicas to `to`, and fails unless they are `from`.
-    pub fn compare_and_set(&self, from: u32, to: u32) -> Value {
-        // The patch's test sees an omitted field as null.
-        let expected = if self.omitted_at == Some(from) {
-            Value::Null
-        } else {
-            (self.value_for)(from)
-        };
-        let path = self.pointer("");
-        let value = (self.value_for)(to);
+    /// Returns the keys that lead to the field.
+    fn path(&self) -> Vec<&'static str> {
+        match self {
+            Self::Scale => vec!["spec", "replicas"],
+            Self::Suspend => vec!["spec", "suspend"],
+            Self::Operator(stop) => stop.path.iter().map(String::as_str).collect(),
+        }
+    }
+
+    fn value_for(&self, replicas: u32, former: Option<&FieldValue>) -> Value {
+        match self {
+            Self::Scale => json!(replicas),
+            Self::Suspend => json!(replicas == 0),
+            Self::Operator(stop) if replicas == 0 => json!(stop.value),
+            Self::Operator(_) => json!(former),
+        }
+    }
+
+    /// Adds the change to `replicas` to a merge patch. The field of an operator's resource gets
+    /// its `former` value back, or is removed if it had none.
+    pub fn set(&self, patch: &mut Value, replicas: u32, former: Option<&FieldValue>) {
+        let field = self
+            .path()
+            .into_iter()
+            .fold(patch, |parent, key| &mut parent[key]);
+        *field = self.value_for(replicas, former);
+    }
+
+    /// Returns a JSON patch for the `scale` subresource that sets the replicas to `to`, and fails
+    /// unless they are `from`.
+    pub fn compare_and_scale(from: u32, to: u32) -> Value {
+        // The API server omits a zero, which the patch's test sees as null.
+        let expected = if from == 0 { Value::Null } else { json!(from) };
+        let path = Self::Scale.pointer("");
 
         json!([
             {"op": "test", "path": path, "value": expected},
-            {"op": "add", "path": path, "value": value},
+            {"op": "add", "path": path, "value": to},
         ])
+    }
+
+    /// Returns the field's value in a manifest, or null.
+    pub fn value_in<'a>(&self, manifest: &'a Value) -> &'a Value {
+        self.path()
+            .into_iter()
+            .fold(manifest, |parent, key| &parent[key])
     }
 
     /// Returns the replicas that a manifest declares.
     pub(crate) fn replicas_in(&self, manifest: &Value) -> Option<u32> {
-        (self.replicas_for)(manifest.pointer(&self.pointer(""))?)
+        let value = self.value_in(manifest);
+        match self {
+            Self::Scale => value.as_u64()?.try_into().ok(),
+            Self::Suspend => Some(u32::from(!value.as_bool()?)),
+            Self::Operator(_) if value.is_null() => None,
+            Self::Operator(stop) => Some(u32::from(*value != json!(stop.value))),
+        }
     }
 
     /// Returns whether the manager of a `managedFields` entry owns the field.
@@ -100,7 +108,7 @@ impl StopMethod {
     /// Returns the field's JSON pointer (RFC 6901), with `prefix` before each key.
     fn pointer(&self, prefix: &str) -> String {
         let mut pointer = String::new();
-        for key in self.field {
+        for key in self.path() {
             let escaped = key.replace('~', "~0").replace('/', "~1");
             pointer.extend(["/", prefix, &escaped]);
         }
@@ -115,6 +123,8 @@ pub(crate) enum StateReader {
     StatefulSet,
     /// A custom resource that copies `spec.replicas`, `spec.template` and its status from these.
     DeploymentLike,
+    /// The resource of an operator, as its row describes it.
+    Operator(&'static OperatorRow),
 }
 
 /// The properties of one kind of workload.
@@ -132,7 +142,7 @@ pub struct KindInfo {
     pub has_stable_pods: bool,
     pub(crate) reader: StateReader,
     /// The patch that changes the replicas.
-    pub stop_method: &'static StopMethod,
+    pub stop_method: StopMethod,
 }
 
 /// The built-in kinds.
@@ -144,7 +154,7 @@ pub const KINDS: &[KindInfo] = &[
         plural: "deployments",
         has_stable_pods: false,
         reader: StateReader::Deployment,
-        stop_method: &SCALE,
+        stop_method: StopMethod::Scale,
     },
     KindInfo {
         kind: WorkloadKind::StatefulSet,
@@ -153,7 +163,7 @@ pub const KINDS: &[KindInfo] = &[
         plural: "statefulsets",
         has_stable_pods: true,
         reader: StateReader::StatefulSet,
-        stop_method: &SCALE,
+        stop_method: StopMethod::Scale,
     },
 ];
 
@@ -165,6 +175,10 @@ impl KindInfo {
             return *built_in.expect("each built-in kind has a row");
         };
 
+        let (reader, stop_method) = match &custom.operator {
+            Some(row) => (StateReader::Operator(row), StopMethod::Operator(&row.stop)),
+            None => (StateReader::DeploymentLike, StopMethod::Scale),
+        };
         Self {
             kind,
             group: &custom.group,
@@ -172,8 +186,8 @@ impl KindInfo {
             plural: &custom.plural,
             // OpenKruise extends the StatefulSet under the same name.
             has_stable_pods: built_in.is_some_and(|info| info.has_stable_pods),
-            reader: StateReader::DeploymentLike,
-            stop_method: &SCALE,
+            reader,
+            stop_method,
         }
     }
 
@@ -190,7 +204,7 @@ impl KindInfo {
 
     /// Returns the resource in Roles through which the gateway changes a workload's replicas.
     pub fn scale_resource(&self) -> String {
-        match self.stop_method.subresource {
+        match self.stop_method.subresource() {
             Some(subresource) => format!("{}/{subresource}", self.plural),
             None => self.plural.to_owned(),
         }
@@ -211,15 +225,15 @@ impl SleepKind {
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Workload(kind) => kind.as_str(),
-            Self::CronJob => SUSPEND.kind,
+            Self::CronJob => "CronJob",
         }
     }
 
     /// Returns the patch that stops and starts an object.
-    pub fn stop_method(self) -> &'static StopMethod {
+    pub fn stop_method(self) -> StopMethod {
         match self {
             Self::Workload(kind) => KindInfo::of(kind).stop_method,
-            Self::CronJob => &SUSPEND,
+            Self::CronJob => StopMethod::Suspend,
         }
     }
 
@@ -276,6 +290,7 @@ pub fn custom_kind_of(object: &Value) -> Option<CustomKind> {
         version: version.to_owned(),
         kind: kind.to_owned(),
         plural: format!("{}s", kind.to_lowercase()),
+        operator: None,
     })
 }
 
@@ -289,12 +304,12 @@ mod tests {
     #[test]
     fn a_stop_method_sets_only_its_field() {
         for (method, replicas, spec) in [
-            (SCALE, 3, json!({"replicas": 3})),
-            (SUSPEND, 0, json!({"suspend": true})),
-            (SUSPEND, 1, json!({"suspend": false})),
+            (StopMethod::Scale, 3, json!({"replicas": 3})),
+            (StopMethod::Suspend, 0, json!({"suspend": true})),
+            (StopMethod::Suspend, 1, json!({"suspend": false})),
         ] {
             let mut patch = json!({"metadata": {}});
-            method.set(&mut patch, replicas);
+            method.set(&mut patch, replicas, None);
             assert_eq!(patch, json!({"metadata": {}, "spec": spec}));
         }
     }
@@ -306,7 +321,7 @@ mod tests {
                 {"op": "test", "path": "/spec/replicas", "value": tested},
                 {"op": "add", "path": "/spec/replicas", "value": to},
             ]);
-            assert_eq!(SCALE.compare_and_set(from, to), expected);
+            assert_eq!(StopMethod::compare_and_scale(from, to), expected);
         }
     }
 

@@ -82,6 +82,12 @@ impl PodLabels {
         Self(Some(text.into()))
     }
 
+    /// Returns whether the pod is known to have a label.
+    pub fn contains(&self, key: &str, value: &str) -> bool {
+        let mut pairs = self.0.as_deref().unwrap_or_default().split(',');
+        pairs.any(|pair| pair.split_once('=') == Some((key, value)))
+    }
+
     /// Returns the labels for matching against selectors.
     pub fn known(&self) -> KnownLabels<'_> {
         self.0

@@ -2,9 +2,10 @@
 //!
 //! `readers` converts the objects of each kind. [`rollout`] reads their status, [`writers`] their
 //! field managers, and [`claims`] their volumes. [`record`] is what gateways remember about them,
-//! and [`uninstall`] marks their own StatefulSet.
+//! and [`uninstall`] marks their own StatefulSet. [`operator`] reads the resources of operators.
 
 pub mod claims;
+pub mod operator;
 mod readers;
 pub mod record;
 pub mod rollout;
@@ -23,11 +24,12 @@ use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::plan::{PodTraits, WorkloadLifecycle};
 use slimfaas_model::resources::Resources;
 
+use self::operator::OperatorResource;
 use self::record::{KnownTemplate, ObjectRecord};
 use self::rollout::{RolloutStatus, TemplateHash};
 use self::uninstall::UninstallMarker;
 use self::writers::Declarations;
-use crate::kinds::KindInfo;
+use crate::kinds::{KindInfo, SleepKind};
 use crate::mesh::MeshSettings;
 use crate::object::{NAME_MAX, PodOwner, Uid};
 use crate::pod_spec::{resource_requests, serving, traits};
@@ -83,6 +85,11 @@ pub struct Workload {
     /// The `SlimFaas/…` annotations and the serving ports; `None` if the workload opts out. Any
     /// other one may become a member by its namespace, so the index decides what is a function.
     pub function: Option<FunctionParts>,
+    /// UID of the object that controls the workload.
+    pub controller_uid: Option<Uid>,
+    /// The resource that receives the stop: the workload itself, or its controller. The generation,
+    /// the replicas, their writers and the record are then those of that resource.
+    pub operator: Option<Box<OperatorResource>>,
 }
 
 /// The parts of a pod template from which a function is derived.
@@ -133,7 +140,9 @@ impl Workload {
             .as_ref()
             .map_or(0, |time| time.0.as_second());
         let own_annotations = metadata.annotations.as_ref();
-        let method = KindInfo::of(kind).stop_method;
+        let method = &KindInfo::of(kind).stop_method;
+        let mut owners = metadata.owner_references.iter().flatten();
+        let owner = owners.find(|owner| owner.controller == Some(true));
 
         // The API server's default is one replica.
         let replicas = spec_replicas.map_or(1, unsigned);
@@ -158,7 +167,7 @@ impl Workload {
             replicas_requested: replicas,
             replicas_ready: ready_replicas.map_or(0, unsigned),
             lifecycle: WorkloadLifecycle {
-                controller: controller(metadata.owner_references.as_deref().unwrap_or_default()),
+                controller: owner.map(describe_owner),
                 gitops: writers::gitops_tool(&metadata),
                 ..WorkloadLifecycle::default()
             },
@@ -166,6 +175,9 @@ impl Workload {
             writable_claims: pods.spec.map(claims::writable).unwrap_or_default(),
             labels: pods.labels.cloned().unwrap_or_default(),
             function: function_parts(pods, own_annotations),
+            controller_uid: owner
+                .filter(|owner| owner.uid.len() <= NAME_MAX)
+                .map(|owner| owner.uid.as_str().into()),
 
             // Defaults of the parts that are specific to a kind.
             failure: None,
@@ -173,12 +185,31 @@ impl Workload {
             can_surge: false,
             recreates: false,
             first_ordinal: 0,
+            operator: None,
         })
     }
 
     /// Returns whether both versions of a workload have the same spec, ports and Services.
     pub fn is_same_function(&self, other: &Self) -> bool {
-        self.id == other.id && self.function == other.function && self.labels == other.labels
+        self.id == other.id
+            && self.function == other.function
+            && self.labels == other.labels
+            && self.role_labels() == other.role_labels()
+    }
+
+    /// Returns the kind and the name of the object that is stopped, and has the record.
+    pub fn recorded_as(&self) -> (SleepKind, &FunctionId) {
+        match &self.operator {
+            Some(resource) => (SleepKind::Workload(resource.kind), &resource.id),
+            None => (SleepKind::Workload(self.kind), &self.id),
+        }
+    }
+
+    /// Returns the UID of the object in [`Self::recorded_as`].
+    pub fn recorded_uid(&self) -> &Uid {
+        self.operator
+            .as_ref()
+            .map_or(&self.uid, |resource| &resource.uid)
     }
 
     /// The names of the pods that a StatefulSet asks for.
@@ -190,7 +221,16 @@ impl Workload {
 
     /// Returns whether `service` selects the pod template.
     pub fn is_selected_by(&self, service: &ServiceFacts) -> bool {
-        service.selects(&self.id, self.kind, &self.labels)
+        if !self.is_selected_by_role(service) {
+            return service.selects(&self.id, self.kind, &self.labels);
+        }
+
+        // Any pod may get any role, so the other labels must show the workload.
+        let mut without_roles = service.clone();
+        without_roles
+            .selector
+            .retain(|key, _| !self.role_labels().contains(key));
+        without_roles.selects(&self.id, self.kind, &self.labels)
     }
 
     /// The owner that its pods refer to.
@@ -205,7 +245,14 @@ impl Workload {
 
     /// Returns the sort key among workloads with the same name; the lowest one is the function.
     pub fn precedence(&self) -> impl Ord {
-        (self.created_unix_seconds, self.kind, &self.uid)
+        // A database often has the name of its application, and must not sleep in its place.
+        let is_operator_resource = self.kind.operator_row().is_some();
+        (
+            is_operator_resource,
+            self.created_unix_seconds,
+            self.kind,
+            &self.uid,
+        )
     }
 
     /// Returns the object reference for Events about this workload.
@@ -254,10 +301,9 @@ fn function_parts(
 }
 
 /// Returns the kind and name of the controlling owner. Any tenant can write them.
-fn controller(owners: &[OwnerReference]) -> Option<String> {
-    let owner = owners.iter().find(|owner| owner.controller == Some(true))?;
+fn describe_owner(owner: &OwnerReference) -> String {
     let text = format!("{} {}", owner.kind, owner.name).replace(char::is_control, "?");
-    Some(text.chars().take(NAME_MAX).collect())
+    text.chars().take(NAME_MAX).collect()
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@
 //!
 //! - `namespaces`: which namespaces are served, and their annotations;
 //! - `workloads`: the workloads, and which one is the function of a name;
+//! - `operators`: through which resource a workload stops, or is autoscaled;
 //! - `pods`: each `tracked_pod`, by owner, address and identity tag;
 //! - `services`: the Services, Ingresses and DestinationRules;
 //! - `gateways`: which gateways exist, and what they can do;
@@ -39,6 +40,7 @@ pub(crate) mod gateways;
 mod meshes;
 mod multi_map;
 pub(crate) mod namespaces;
+pub(crate) mod operators;
 mod parse;
 mod plans;
 mod pods;
@@ -94,6 +96,7 @@ use self::failures::FailureHistory;
 use self::gateways::{GatewayFacts, PlanEnvironment, ThisGateway};
 use self::meshes::Meshes;
 use self::namespaces::NamespaceIndex;
+use self::operators::OperatorIndex;
 use self::plans::PlanSources;
 use self::pods::PodIndex;
 use self::policies::NetworkPolicies;
@@ -112,6 +115,7 @@ use crate::readiness::ProbeResult;
 pub(crate) struct Index {
     pub(crate) namespaces: NamespaceIndex,
     pub(crate) workloads: WorkloadIndex,
+    pub(crate) operators: OperatorIndex,
     pub(crate) pods: PodIndex,
     pub(crate) services: ServiceIndex,
     pub(crate) gateways: GatewayFacts,
@@ -162,6 +166,7 @@ impl Index {
         Self {
             namespaces: NamespaceIndex::new(),
             workloads: WorkloadIndex::default(),
+            operators: OperatorIndex::default(),
             pods: PodIndex::default(),
             services: ServiceIndex::default(),
             gateways: GatewayFacts::new(templates, environment),
@@ -264,7 +269,15 @@ impl Index {
     }
 
     /// Stores a new or updated workload, and returns what must be published again.
-    pub(crate) fn put_workload(&mut self, mut workload: Workload) -> Affected {
+    pub(crate) fn put_workload(&mut self, workload: Workload) -> Affected {
+        for related in self.operators.set(&workload.uid, Some(&workload)) {
+            self.join_and_store(related);
+        }
+        self.join_and_store(workload)
+    }
+
+    fn join_and_store(&mut self, workload: Workload) -> Affected {
+        let mut workload = self.operators.join(workload);
         let id = workload.id.clone();
         workload.record = self.records.of_workload(&workload).cloned();
 
@@ -312,6 +325,10 @@ impl Index {
     }
 
     pub(crate) fn remove_workload(&mut self, uid: &Uid) -> Affected {
+        for related in self.operators.set(uid, None) {
+            self.join_and_store(related);
+        }
+
         let Some(removed) = self.workloads.remove(uid) else {
             return Affected::default();
         };
@@ -516,6 +533,7 @@ impl Index {
             autoscalers: &self.autoscalers,
             exclusions: &self.exclusions,
             claims: &self.claims,
+            operators: &self.operators,
             findings: &self.findings,
             gateways: &self.gateways,
         };

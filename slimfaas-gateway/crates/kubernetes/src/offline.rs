@@ -18,7 +18,7 @@ use slimfaas_kube_objects::services::ServiceFacts;
 use slimfaas_kube_objects::workload::Workload;
 use slimfaas_kube_objects::workload::claims::SharedClaim;
 use slimfaas_kube_objects::workload::record::{NamespaceRecords, RECORDS};
-use slimfaas_model::function::FunctionId;
+use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::problem::Problem;
 use slimfaas_model::spec::Dependency;
 use slimfaas_orchestrator::{Orchestrator, OrchestratorFuture, ScaleError, Scaling};
@@ -124,6 +124,13 @@ impl OfflineIndex {
                     self.index.put_workload(workload);
                 }
             }
+        }
+    }
+
+    /// Stores an object of a kind in the gateway's options.
+    pub fn add_as(&mut self, kind: WorkloadKind, object: &Value) {
+        if let Some(workload) = typed(object).and_then(|object| Workload::of_object(kind, object)) {
+            self.index.put_workload(workload);
         }
     }
 

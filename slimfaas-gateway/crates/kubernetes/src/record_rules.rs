@@ -10,6 +10,7 @@ use slimfaas_kube_objects::workload::Workload;
 use slimfaas_kube_objects::workload::record::{KnownTemplate, ObjectRecord, SleepRecord};
 use slimfaas_kube_objects::workload::writers::{Declarations, OwnedReplicas};
 use slimfaas_model::function::FunctionId;
+use slimfaas_model::scaling::operator::FieldValue;
 use slimfaas_model::spec::FunctionSpec;
 
 use crate::rollout_rules;
@@ -26,6 +27,8 @@ pub(crate) struct SleepObject {
     pub(crate) uid: Uid,
     pub(crate) generation: Option<i64>,
     pub(crate) replicas: u32,
+    /// The value of the field that stops an operator's resource.
+    pub(crate) value: Option<FieldValue>,
     pub(crate) declarations: Declarations,
     pub(crate) record: Option<ObjectRecord>,
 }
@@ -50,12 +53,15 @@ pub(crate) enum Echo {
 
 impl SleepObject {
     pub(crate) fn of_workload(workload: &Workload) -> Self {
+        let (kind, id) = workload.recorded_as();
+        let resource = workload.operator.as_ref();
         Self {
-            kind: SleepKind::Workload(workload.kind),
-            id: workload.id.clone(),
-            uid: Uid::clone(&workload.uid),
+            kind,
+            id: id.clone(),
+            uid: Uid::clone(workload.recorded_uid()),
             generation: workload.generation,
             replicas: workload.replicas_requested,
+            value: resource.and_then(|resource| resource.value.clone()),
             declarations: workload.declarations,
             record: workload.record.clone(),
         }
@@ -102,6 +108,11 @@ impl SleepObject {
         })
     }
 
+    /// Returns the value that a start gives back to an operator's resource.
+    pub(crate) fn former_value(&self) -> Option<&FieldValue> {
+        self.record.as_ref()?.former.as_ref()
+    }
+
     /// Describes a scale-down of this version at `now`, in Unix seconds.
     pub(crate) fn sleep_to(&self, replicas: u32, now: i64) -> SleepRecord {
         let applied = match self.declarations {
@@ -130,6 +141,7 @@ impl SleepObject {
             uid: self.uid.to_string(),
             template,
             sleep: Some(sleep),
+            former: self.value.clone(),
             held_until: self.record.as_ref().and_then(|record| record.held_until),
         }
     }
@@ -183,8 +195,10 @@ pub(crate) enum OwnerStop {
 /// Returns whether the workload is a member that no gateway has scaled to zero.
 pub(crate) fn owner_stop(workload: &Workload, spec: &FunctionSpec) -> Option<OwnerStop> {
     let asks_for_replicas = spec.has_routes || spec.sets_replicas_at_start || spec.replicas_min > 0;
+    // Only a record says which value starts an operator's resource.
+    let starts_without_record = asks_for_replicas && workload.operator.is_none();
     if workload.replicas_requested > 0
-        || asks_for_replicas
+        || starts_without_record
         || current_sleep(workload, spec).is_some()
     {
         return None;
@@ -236,9 +250,10 @@ pub(crate) fn decide_update(
 
     let mut record = workload.record.clone().unwrap_or_else(|| ObjectRecord {
         gateway: gateway.to_owned(),
-        uid: workload.uid.to_string(),
+        uid: workload.recorded_uid().to_string(),
         template: None,
         sleep: None,
+        former: None,
         held_until: None,
     });
 
@@ -247,9 +262,10 @@ pub(crate) fn decide_update(
         let to = sleep.to.max(workload.replicas_requested);
         record.sleep = Some(SleepRecord { to, ..sleep });
     } else {
-        record.uid = workload.uid.to_string();
+        record.uid = workload.recorded_uid().to_string();
         if echo == Echo::RuledOut {
             record.sleep = None;
+            record.former = None;
         }
     }
     record.template = rollout_rules::known_template(workload);

@@ -17,7 +17,7 @@ pub(crate) fn known_template(workload: &Workload) -> Option<KnownTemplate> {
     }
 
     match &workload.record {
-        Some(record) if *record.uid == *workload.uid => {
+        Some(record) if *record.uid == **workload.recorded_uid() => {
             record.template.or(workload.observed_template)
         }
         _ => workload.observed_template,

@@ -368,6 +368,7 @@ impl KubeWorker {
         let mut functions = std::mem::take(&mut self.unpublished.functions);
         functions.extend(self.kube.index().take_policy_changes());
         functions.extend(self.kube.index().take_exclusion_changes());
+        functions.extend(self.kube.index().operators.take_changes());
         self.publish(&functions);
 
         if namespaces_changed {
@@ -570,8 +571,8 @@ impl KubeWorker {
     }
 
     fn watch_failed(&mut self, scope: &WatchScope, kind: WatchedKind, error: &watcher::Error) {
-        // Most clusters have no Istio, which deserves no warning.
-        if kind == WatchedKind::DestinationRules && is_unknown_kind(error) {
+        // Most clusters have no Istio, and only some operators, which deserves no warning.
+        if kind.is_optional() && is_unknown_kind(error) {
             return self.stop_awaiting(scope, kind);
         }
         let is_denied = self.kube.report_watch_failure(kind.plural(), error);

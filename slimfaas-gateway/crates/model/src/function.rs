@@ -5,6 +5,8 @@ use std::sync::Arc;
 
 use serde::Serialize;
 
+use crate::scaling::operator::OperatorRow;
+
 /// The namespace and name of a function, job or workload. Cheap to clone.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FunctionId {
@@ -86,7 +88,7 @@ pub enum WorkloadKind {
     Custom(&'static CustomKind),
 }
 
-/// A custom resource with `spec.replicas`, `spec.template` and a `scale` subresource.
+/// A custom resource that gateways can stop and start.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct CustomKind {
     /// API group, such as `argoproj.io`.
@@ -97,6 +99,8 @@ pub struct CustomKind {
     pub kind: String,
     /// Name of the resource in URLs and Roles, such as `rollouts`.
     pub plural: String,
+    /// `None` for a resource with `spec.replicas`, `spec.template` and a `scale` subresource.
+    pub operator: Option<OperatorRow>,
 }
 
 impl CustomKind {
@@ -108,6 +112,14 @@ impl CustomKind {
 }
 
 impl WorkloadKind {
+    /// Returns the row of a kind that is stopped through its operator.
+    pub fn operator_row(self) -> Option<&'static OperatorRow> {
+        match self {
+            Self::Deployment | Self::StatefulSet => None,
+            Self::Custom(custom) => custom.operator.as_ref(),
+        }
+    }
+
     /// Returns the Kubernetes `kind`.
     pub fn as_str(self) -> &'static str {
         match self {

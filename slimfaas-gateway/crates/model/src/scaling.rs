@@ -1,11 +1,12 @@
 //! The inputs and results of scaling decisions.
 //!
 //! A [`schedule`], a [`trigger`] or an external [`autoscaler`] asks for replicas. [`workload`],
-//! [`group`] and [`freeze`] describe how they go to sleep.
+//! [`group`], [`operator`] and [`freeze`] describe how they go to sleep.
 
 pub mod autoscaler;
 pub mod freeze;
 pub mod group;
+pub mod operator;
 pub mod schedule;
 pub mod trigger;
 pub mod workload;

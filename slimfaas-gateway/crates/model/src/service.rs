@@ -20,6 +20,8 @@ pub struct ServiceTarget {
     pub pod_port: Option<u16>,
     /// The only pod that the Service selects, as for a name in a headless Service.
     pub pod: Option<Arc<str>>,
+    /// Name of the Service, if it selects pods by a role that their operator assigns.
+    pub role_service: Option<Arc<str>>,
     /// The Service has `publishNotReadyAddresses`, by which replicas reach each other to get ready.
     pub includes_unready_pods: bool,
 }

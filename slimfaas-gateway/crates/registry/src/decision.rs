@@ -45,6 +45,8 @@ pub struct Decision {
     pub group: Option<Arc<GroupDecision>>,
     /// The member has connected to another one since it started, or may have done so unobserved.
     pub calls_members: bool,
+    /// The member's autoscaler has to be paused, so that the member can stop with its group.
+    pub pauses_autoscaler: bool,
     /// The conflict with another writer of the replica count, if there is one.
     pub conflict: Option<ReplicaConflict>,
 }

@@ -361,6 +361,12 @@ impl Function {
 
     /// Returns whether a member has enough routable replicas to serve its group.
     pub fn can_serve_group(&self) -> bool {
+        if let Some(operated) = &self.workload.operated
+            && !operated.is_ready
+        {
+            return false;
+        }
+
         // The replicas of a StatefulSet may need a quorum.
         let required = if self.kind == WorkloadKind::StatefulSet {
             self.replicas_requested / 2 + 1

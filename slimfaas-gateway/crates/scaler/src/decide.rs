@@ -262,6 +262,7 @@ pub(crate) fn decide(input: &ScaleInput<'_>) -> Decision {
     };
     surge_for_lost_pods(input, need.as_ref(), &mut target);
     let has_surge = surge_for_starved_pod(input, may_freeze, &mut target);
+    target.replicas = target.replicas.min(input.replicas_max());
 
     // The decision is revised at the next call or at a deadline.
     let awaits_call = must_notice_call(input, need.as_ref(), &target, may_freeze);
@@ -664,6 +665,24 @@ impl ScaleInput<'_> {
             .overrides
             .replicas_min
             .unwrap_or(self.spec.replicas_min)
+            .min(self.replicas_max())
+    }
+
+    /// An operator's resource is either running or stopped, whatever its annotations ask for.
+    fn replicas_max(&self) -> u32 {
+        if self.workload.operated.is_some() {
+            1
+        } else {
+            u32::MAX
+        }
+    }
+
+    /// Returns whether a member could stop with its unused group once its autoscaler is paused.
+    pub(crate) fn may_pause_autoscaler(&self) -> bool {
+        self.workload.has_pausable_autoscaler
+            && self.stay_up.is_none()
+            && self.replicas_min() == 0
+            && self.workload.running_job.is_none()
     }
 
     /// Returns the minimum replicas of a needed function: the larger of `ReplicasAtStart` and
@@ -675,7 +694,9 @@ impl ScaleInput<'_> {
             .replicas_at_start
             .or(self.replicas_to_restore())
             .unwrap_or(self.spec.replicas_at_start);
-        at_start.max(self.replicas_min()).max(1)
+        at_start
+            .max(self.replicas_min())
+            .clamp(1, self.replicas_max())
     }
 
     fn restores_replicas(&self) -> bool {
@@ -766,7 +787,9 @@ impl ScaleInput<'_> {
         let autoscaler_min = self
             .autoscaler
             .map_or(0, |autoscaler| autoscaler.replicas_min);
-        self.replicas_when_needed().max(autoscaler_min)
+        self.replicas_when_needed()
+            .max(autoscaler_min)
+            .min(self.replicas_max())
     }
 
     /// Returns the replicas to which a replacement adds one. Lost pods may exceed the floor.

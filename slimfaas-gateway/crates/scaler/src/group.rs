@@ -74,6 +74,14 @@ impl GroupMember<'_> {
             || others.any(|other| other.callers.observed.contains(&*self.id.name))
     }
 
+    /// Returns whether a member of an unused group stops now, or once its autoscaler is paused.
+    fn wants_to_stop(&self, decision: &Decision) -> bool {
+        match decision.reason {
+            Reason::Autoscaler(_) => self.input.may_pause_autoscaler(),
+            _ => decision.replicas == 0,
+        }
+    }
+
     fn is_frozen(&self) -> bool {
         self.input
             .frozen
@@ -261,11 +269,12 @@ fn order_stop(members: &[GroupMember<'_>], decisions: &mut [Decision]) -> GroupD
     let mut awaited = Vec::new();
     for (member, decision) in members.iter().zip(&mut *decisions) {
         let requested = member.input.replicas_requested;
+        decision.pauses_autoscaler = member.input.may_pause_autoscaler();
         if let Some(earlier) = predecessor(&order, member, decision) {
             decision.replicas = requested;
             decision.reason = Reason::StopsAfter(FunctionId::new(&member.id.namespace, earlier));
             decision.recheck_within(Some(KEEP_RECHECK));
-        } else if decision.replicas == 0 && (requested > 0 || member.has_pods) {
+        } else if member.wants_to_stop(decision) && (requested > 0 || member.has_pods) {
             awaited.push(member.id.clone());
         }
     }
@@ -335,7 +344,7 @@ fn running_members<'a>(
                 name: &member.id.name,
                 stage: member.stage,
                 callers: &member.callers,
-                wants_to_stop: decision.replicas == 0,
+                wants_to_stop: member.wants_to_stop(decision),
             });
         }
     }

@@ -92,6 +92,10 @@ fn idle_member<'a>(
         input.replicas_requested = function.spec.replicas_min.max(1);
     }
 
+    if function.workload.has_pausable_autoscaler {
+        input.autoscaler = None;
+    }
+
     input.schedule = ScheduleAges::default();
     input.triggers = None;
     input.frozen = None;

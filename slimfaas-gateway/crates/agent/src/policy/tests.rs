@@ -4,6 +4,8 @@ use proptest::prelude::*;
 use serde_json::{Value, json};
 use slimfaas_kube_objects::fixtures::decoded;
 use slimfaas_kube_objects::installation::AGENT_NAME;
+use slimfaas_kube_objects::services::slice::ServiceSlice;
+use slimfaas_model::plan::RoutePath;
 use slimfaas_model::scaling::group::GroupId;
 use slimfaas_platform::clock;
 
@@ -529,4 +531,24 @@ proptest! {
             prop_assert_eq!(&policy.maps, &plan(&mut observed).maps);
         }
     }
+}
+
+#[test]
+fn the_ports_of_an_operator_get_no_calls_while_a_slice_names_them() {
+    let mut observed = node();
+    let member = NodePod {
+        is_function: false,
+        ..pod(10, ["n1", "shop", "pg"], private())
+    };
+    let mut slice = ServiceSlice::new(&member.owner.id(), "pg-rw", RoutePath::Switched, false);
+    slice.operator_ports = vec![8000];
+    put(&mut observed, 10, member);
+    let port = PortKey::new(10, 8000);
+
+    observed.apply(NodeChange::Slice("slice".into(), Box::new(slice)));
+    assert_eq!(plan(&mut observed).maps.ports[&port], PortFlags::NO_CALLS);
+
+    let impact = observed.apply(NodeChange::Gone(AgentWatch::Slices, "slice".into()));
+    assert_eq!(impact, PolicyImpact::Node);
+    assert!(!plan(&mut observed).maps.ports.contains_key(&port));
 }

@@ -134,7 +134,10 @@ impl<'a> SimulatedGateway<'a> {
             index.set_jobs(jobs.collect());
         }
         for object in inventory.in_namespace(namespace) {
-            add_to_index(&mut index, object);
+            match inventory.operator_kind(object) {
+                Some(kind) => index.add_as(kind.clone().leak(), object),
+                None => add_to_index(&mut index, object),
+            }
         }
         for object in inventory.of_kind("NetworkPolicy") {
             if let Some(policy) = typed(object).and_then(PolicyFacts::of) {

@@ -107,11 +107,12 @@ enum Exclusion {
     NotRegistered,
     #[error("the gateway cannot scale this kind; use a Deployment or a StatefulSet")]
     UnknownKind,
-    #[error("any pods that its operator runs stay up; use that operator's own way to hibernate")]
-    CustomResource,
     #[error(
-        "the gateway cannot scale the {0} that runs it; use that operator's own way to hibernate"
+        "any pods that its operator runs stay up, unless the gateway has a row for this kind; see \
+         docs/guides/operators.md"
     )]
+    CustomResource,
+    #[error("the gateway cannot scale the {0} that runs it; see docs/guides/operators.md")]
     OperatedPod(String),
 }
 
@@ -224,13 +225,18 @@ impl SleepingMember {
             PodDrain::IfConnected(time) => (own_period, Some(time.as_secs())),
         };
 
+        let keeps = match member.kind.operator_row() {
+            Some(_) => vec!["what its operator keeps".to_owned()],
+            None => kept_claims(object).unwrap_or_default(),
+        };
+
         Self {
             object: title(object),
             step,
             replicas: replicas_after_wake(member),
             grace_seconds,
             grace_seconds_if_connected,
-            keeps: kept_claims(object).unwrap_or_default(),
+            keeps,
         }
     }
 }
@@ -316,6 +322,10 @@ fn exclusion(inventory: &Inventory, object: &Value) -> Option<Exclusion> {
         return None;
     }
 
+    if inventory.operator_kind(object).is_some() {
+        return exclusion_despite_row(inventory, object);
+    }
+
     match kind(object) {
         "Job" => None,
         "Pod" => Some(Exclusion::BarePod),
@@ -326,6 +336,17 @@ fn exclusion(inventory: &Inventory, object: &Value) -> Option<Exclusion> {
         _ if template["spec"]["containers"].is_array() => Some(Exclusion::UnknownKind),
         _ if may_have_operator(object) => Some(Exclusion::CustomResource),
         _ => None,
+    }
+}
+
+/// A resource that owns or scales a workload is reported through that workload.
+fn exclusion_despite_row(inventory: &Inventory, resource: &Value) -> Option<Exclusion> {
+    if annotations::opts_out(&slimfaas_annotations(resource)) {
+        Some(Exclusion::OptsOut)
+    } else if inventory.is_managed(resource) {
+        Some(Exclusion::NotRegistered)
+    } else {
+        None
     }
 }
 

@@ -13,8 +13,9 @@ use slimfaas_kube_objects::installation::AGENT_NAME;
 use slimfaas_kube_objects::kinds::KindInfo;
 use slimfaas_kube_objects::services::ServiceFacts;
 use slimfaas_kube_objects::workload::record::RECORDS;
-use slimfaas_model::function::{FunctionId, WorkloadKind};
+use slimfaas_model::function::{CustomKind, FunctionId, WorkloadKind};
 use slimfaas_model::plan::AgentSupport;
+use slimfaas_model::scaling::operator::Controlled;
 
 use super::finding::{Finding, Severity};
 use super::gateway::{Gateway, NamespaceLabels};
@@ -190,7 +191,30 @@ impl Inventory {
     pub(super) fn is_managed(&self, object: &Value) -> bool {
         let own = slimfaas_annotations(pod_template(object));
         let inherited = self.inherited(namespace(object));
-        is_scalable(object) && inherited.apply_to(&pod_labels(object), &own).is_some()
+        let may_stop = match self
+            .operator_kind(object)
+            .and_then(|kind| kind.operator.as_ref())
+        {
+            Some(row) => {
+                matches!(row.controls, Controlled::Pods(_))
+                    && !annotations::opts_out(&slimfaas_annotations(object))
+            }
+            None => is_scalable(object),
+        };
+        may_stop && inherited.apply_to(&pod_labels(object), &own).is_some()
+    }
+
+    /// Returns the kind of an operator's resource, if its gateway has a row for it.
+    pub(super) fn operator_kind(&self, object: &Value) -> Option<&CustomKind> {
+        let (group, _version) = text(&object["apiVersion"]).split_once('/')?;
+        let mut kinds = self
+            .gateway_for(namespace(object))?
+            .config
+            .workload_kinds
+            .iter();
+        kinds.find(|custom| {
+            custom.operator.is_some() && custom.group == group && custom.kind == kind(object)
+        })
     }
 
     /// Returns the group that an object's pods name, or else its namespace, even if the object is

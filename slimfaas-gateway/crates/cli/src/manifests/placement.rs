@@ -112,6 +112,7 @@ fn unlisted_kind(inventory: &Inventory, object: &Value) -> Option<Finding> {
         version,
         kind,
         plural,
+        ..
     } = kinds::custom_kind_of(object)?;
     if !inventory.is_managed(object) {
         return None;
@@ -241,7 +242,7 @@ fn check_other_kind(object: &Value, keys: &[PlacedKey<'_>]) -> Result<(), Mispla
         let is_read = if key.parent == pod_annotations_path(object) {
             applies_to_any_pod(key)
         } else if key.parent == OWN_ANNOTATIONS {
-            defines_job || is_run || applies_to_any_object(key)
+            defines_job || is_run || applies_to_any_object(key) || opts_resource_out(object, key)
         } else {
             // An operator copies such annotations to its pods, from a field of its choice.
             applies_to_any_pod(key) && key.parent.to_lowercase().ends_with("annotations.")
@@ -251,6 +252,13 @@ fn check_other_kind(object: &Value, keys: &[PlacedKey<'_>]) -> Result<(), Mispla
         }
     }
     Ok(())
+}
+
+/// Returns whether an annotation keeps a custom resource from stopping by its operator's row.
+fn opts_resource_out(object: &Value, key: &PlacedKey<'_>) -> bool {
+    text(&object["apiVersion"]).contains('.')
+        && key.key == "SlimFaas/Function"
+        && is_false(text(key.value))
 }
 
 fn is_false(value: &str) -> bool {

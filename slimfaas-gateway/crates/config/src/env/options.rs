@@ -96,11 +96,11 @@ const OPTIONS: &[EnvOption] = &[
         doc: "[Custom resources](kubernetes.md#other-kinds-of-workloads) that can be \
               functions or members, such as `argoproj.io/v1alpha1/Rollout/rollouts`.",
         value: List(
-            "`group/version/Kind/resource`, separated by commas",
+            "`group/version/Kind/resource`, separated by commas, or the chart's rows as JSON",
             |draft, text| {
                 set(
                     &mut draft.config.workload_kinds,
-                    entries(text).map(values::workload_kind).collect(),
+                    crate::workload_kinds::parse(text).map_err(Into::into),
                 )
             },
         ),

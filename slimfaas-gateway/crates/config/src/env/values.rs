@@ -6,7 +6,6 @@ use std::str::FromStr as _;
 use std::time::Duration;
 
 use slimfaas_model::access::callback::CallbackNetworks;
-use slimfaas_model::function::CustomKind;
 use slimfaas_model::net::address::Address;
 use slimfaas_model::net::host;
 use slimfaas_model::net::network::{IpNetwork, NotANetwork};
@@ -18,6 +17,7 @@ use crate::settings::{CorsOrigins, PeerNode};
 use crate::text::{entries, quoted};
 use crate::url_template::{UrlError, is_host_byte};
 use crate::waiting_page::WaitingPageError;
+use crate::workload_kinds::WorkloadKindError;
 
 /// Maximum listeners per core; each is a socket and a task.
 const PORTS_MAX: usize = 64;
@@ -77,6 +77,9 @@ pub enum OptionError {
     /// The template of the waiting page is invalid.
     #[error(transparent)]
     WaitingPage(#[from] WaitingPageError),
+    /// The table of custom kinds is invalid.
+    #[error(transparent)]
+    WorkloadKinds(#[from] WorkloadKindError),
 }
 
 impl OptionError {
@@ -437,26 +440,6 @@ pub(super) fn threads(text: &str) -> Result<usize, OptionError> {
         .ok_or_else(|| OptionError::allowed("auto, or a whole number from 1 to 1024"))
 }
 
-pub(super) fn workload_kind(text: &str) -> Result<CustomKind, OptionError> {
-    let parts: Vec<&str> = text.split('/').collect();
-    let are_names = parts
-        .iter()
-        .all(|part| !part.is_empty() && part.bytes().all(is_host_byte));
-
-    match parts[..] {
-        // The group of a custom resource is a domain name.
-        [group, version, kind, plural] if are_names && group.contains('.') => Ok(CustomKind {
-            group: group.to_owned(),
-            version: version.to_owned(),
-            kind: kind.to_owned(),
-            plural: plural.to_owned(),
-        }),
-        _ => Err(OptionError::allowed(
-            "custom resources such as argoproj.io/v1alpha1/Rollout/rollouts",
-        )),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -619,19 +602,6 @@ mod tests {
 
         assert!(nodes(&numbered_list("n#=h:#", NODES_MAX)).is_ok());
         assert!(nodes(&numbered_list("n#=h:#", NODES_MAX + 1)).is_err());
-    }
-
-    #[test]
-    fn kinds_of_workloads() {
-        for (text, expected) in [
-            ("argoproj.io/v1alpha1/Rollout/rollouts", true),
-            ("argoproj.io/v1alpha1/Rollout", false),
-            ("argoproj.io//Rollout/rollouts", false),
-            ("argoproj.io/v1/Rollout/rollouts?a", false),
-            ("apps/v1/Deployment/deployments", false),
-        ] {
-            assert_eq!(workload_kind(text).is_ok(), expected, "{text}");
-        }
     }
 
     #[test]

@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::hash::stable_hash;
 use slimfaas_model::plan::{RoutePath, WAKE_PORTS_MAX};
+use slimfaas_model::scaling::operator::OPERATOR_PORTS_MAX;
 use slimfaas_model::service::ServiceTarget;
 use slimfaas_model::service::switch::SliceMode;
 
@@ -26,6 +27,8 @@ const SERVICE_NAME: &str = "kubernetes.io/service-name";
 pub(crate) const FUNCTION: &str = "slimfaas.io/function";
 const POD_PORTS: &str = "slimfaas.io/pod-port";
 const POD: &str = "slimfaas.io/pod";
+const ROLE_SERVICE: &str = "slimfaas.io/role-service";
+const OPERATOR_PORTS: &str = "slimfaas.io/operator-ports";
 const UNREADY_PODS: &str = "slimfaas.io/includes-unready-pods";
 const HEADLESS: &str = "slimfaas.io/headless";
 const CLOSING: &str = "slimfaas.io/closing";
@@ -52,6 +55,10 @@ pub struct ServiceSlice {
     pub ports: Vec<SlicePort>,
     /// The only pod that the Service selects.
     pub pod: Option<Arc<str>>,
+    /// The value of [`ServiceTarget::role_service`].
+    pub role_service: Option<Arc<str>>,
+    /// The ports of the function's pods to which their operator connects, which is not use.
+    pub operator_ports: Vec<u16>,
     /// The Service has `publishNotReadyAddresses`.
     pub includes_unready_pods: bool,
     /// The ready gateways; for a headless Service, its wake Services.
@@ -110,6 +117,8 @@ impl ServiceSlice {
             is_ipv6,
             ports: Vec::new(),
             pod: None,
+            role_service: None,
+            operator_ports: Vec::new(),
             includes_unready_pods: false,
             endpoints: Vec::new(),
             mode: SliceMode::Standby,
@@ -136,6 +145,8 @@ impl ServiceSlice {
             is_ipv6: object.address_type == "IPv6",
             ports: read_ports(object)?,
             pod: annotation(object, POD).map(|name| name.as_str().into()),
+            role_service: annotation(object, ROLE_SERVICE).map(|name| name.as_str().into()),
+            operator_ports: read_list(object, OPERATOR_PORTS, OPERATOR_PORTS_MAX),
             includes_unready_pods: annotation(object, UNREADY_PODS).is_some(),
             endpoints: endpoints(object).filter_map(read_endpoint).collect(),
             mode: mode_of(object),
@@ -160,6 +171,7 @@ impl ServiceSlice {
                 function: self.function.clone(),
                 pod_port: port.pod_port,
                 pod: self.pod.clone(),
+                role_service: self.role_service.clone(),
                 includes_unready_pods: self.includes_unready_pods,
             };
             (port.number, target)
@@ -203,6 +215,11 @@ impl ServiceSlice {
             (FUNCTION, self.function.name.to_string()),
             (POD_PORTS, write_list(pod_ports)),
             (POD, self.pod.as_deref().unwrap_or_default().to_owned()),
+            (
+                ROLE_SERVICE,
+                self.role_service.as_deref().unwrap_or_default().to_owned(),
+            ),
+            (OPERATOR_PORTS, write_list(self.operator_ports.iter())),
             (READY_PODS, write_list(self.ready_pods.iter())),
         ]);
         annotations.retain(|_, text| !text.is_empty());
@@ -363,6 +380,8 @@ mod tests {
         ServiceSlice {
             ports: ports.into(),
             pod: Some("orders-0".into()),
+            role_service: Some("orders-rw".into()),
+            operator_ports: vec![8000],
             includes_unready_pods: true,
             endpoints: vec![SliceEndpoint {
                 address: [10, 0, 3, 7].into(),

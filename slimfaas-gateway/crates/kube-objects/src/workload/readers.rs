@@ -35,6 +35,7 @@ impl Workload {
             StateReader::Deployment => Self::of_deployment(typed(&object)?),
             StateReader::StatefulSet => Self::of_stateful_set(typed(&object)?),
             StateReader::DeploymentLike => Self::of_deployment_like(kind, object),
+            StateReader::Operator(row) => Self::of_operator_resource(kind, row, object),
         }
     }
 

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::ConfigMap;
 use serde::{Deserialize, Serialize};
 use slimfaas_model::function::FunctionId;
+use slimfaas_model::scaling::operator::FieldValue;
 
 use super::rollout::TemplateHash;
 use crate::kinds::SleepKind;
@@ -49,6 +50,9 @@ pub struct ObjectRecord {
     /// The sleep that a gateway has begun, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sleep: Option<SleepRecord>,
+    /// The value that this sleep has replaced in an operator's resource, if the field had one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub former: Option<FieldValue>,
     /// End of the latest hold by `slimfaas wake --for`, in Unix seconds.
     #[serde(rename = "heldUntil", skip_serializing_if = "Option::is_none")]
     pub held_until: Option<i64>,

@@ -126,7 +126,6 @@ mod tests {
     use super::OwnedReplicas::{ByManifest, ByUpdate};
     use super::*;
     use crate::fixtures::decoded;
-    use crate::kinds::{SCALE, SUSPEND};
 
     fn entry(manager: &str, operation: &str, part: &str) -> Value {
         json!({"manager": manager, "operation": operation, "fieldsV1": {part: {"f:replicas": {}}}})
@@ -143,16 +142,22 @@ mod tests {
     #[test]
     fn names_the_other_client_that_owns_the_replicas() {
         let mut entries = vec![entry("kube-controller-manager", "Update", "f:status")];
-        assert_eq!(replicas_manager(&managed_by(&entries), &SCALE), None);
+        assert_eq!(
+            replicas_manager(&managed_by(&entries), &StopMethod::Scale),
+            None
+        );
 
         entries.push(entry("helm", "Apply", "f:spec"));
         assert_eq!(
-            replicas_manager(&managed_by(&entries), &SCALE),
+            replicas_manager(&managed_by(&entries), &StopMethod::Scale),
             Some("helm")
         );
 
         entries.push(entry(FIELD_MANAGER, "Update", "f:spec"));
-        assert_eq!(replicas_manager(&managed_by(&entries), &SCALE), None);
+        assert_eq!(
+            replicas_manager(&managed_by(&entries), &StopMethod::Scale),
+            None
+        );
     }
 
     #[test]
@@ -168,7 +173,7 @@ mod tests {
         ] {
             let metadata = managed_by(&[entry(manager, operation, "f:spec")]);
             assert_eq!(
-                Declarations::of(&metadata, &SCALE, 0),
+                Declarations::of(&metadata, &StopMethod::Scale, 0),
                 expected,
                 "{manager}"
             );
@@ -185,7 +190,7 @@ mod tests {
             (json!([]), None),
         ] {
             let metadata = decoded(&json!({"annotations": {LAST_APPLIED: manifest.to_string()}}));
-            let found = Declarations::of(&metadata, &SUSPEND, 0);
+            let found = Declarations::of(&metadata, &StopMethod::Suspend, 0);
             assert_eq!(found, explicit(None, applied), "{manifest}");
         }
     }

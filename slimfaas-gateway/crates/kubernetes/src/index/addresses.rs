@@ -38,6 +38,10 @@ pub(crate) struct Frontend {
     pub(crate) ports: Vec<WakePort>,
     /// The only pod that the Service selects.
     pub(crate) pod: Option<Arc<str>>,
+    /// The value of `route`, if the Service selects pods by a role.
+    pub(crate) role_service: Option<Arc<str>>,
+    /// The ports of the pods whose connections are not use.
+    pub(crate) operator_ports: &'static [u16],
     pub(crate) includes_unready_pods: bool,
     /// Addresses of the function's selected pods that are ready and listen.
     pub(crate) ready_pods: Vec<IpAddr>,
@@ -55,6 +59,7 @@ impl Frontend {
             function: function.clone(),
             pod_port: port.pod_port,
             pod: self.pod.clone(),
+            role_service: self.role_service.clone(),
             includes_unready_pods: self.includes_unready_pods,
         }
     }
@@ -141,7 +146,9 @@ impl AddressSources<'_> {
         let mut has_published_pod = false;
         for pod in self.active_pods(workload) {
             let facts = &pod.facts;
-            if only_pod.as_ref().is_some_and(|name| *name != facts.name) {
+            if only_pod.as_ref().is_some_and(|name| *name != facts.name)
+                || !workload.has_selected_role(facts, service)
+            {
                 continue;
             }
 
@@ -151,6 +158,13 @@ impl AddressSources<'_> {
             }
         }
 
+        let role_service = if workload.is_selected_by_role(service) {
+            Some(route.service.as_str().into())
+        } else {
+            None
+        };
+        let resource = workload.operator.as_ref();
+
         Frontend {
             service: service.traits.name.clone(),
             route: route.service.clone(),
@@ -158,6 +172,8 @@ impl AddressSources<'_> {
             cluster_ips: service.traits.addresses.clone(),
             ports,
             pod: only_pod,
+            role_service,
+            operator_ports: resource.map_or(&[], |resource| &resource.row.operator_ports),
             includes_unready_pods: service.includes_unready_pods,
             ready_pods,
             has_published_pod,

@@ -65,7 +65,8 @@ impl RecordIndex {
     }
 
     pub(super) fn of_workload(&self, workload: &Workload) -> Option<&ObjectRecord> {
-        self.get(SleepKind::Workload(workload.kind), &workload.id)
+        let (kind, id) = workload.recorded_as();
+        self.get(kind, id)
     }
 
     pub(crate) fn get(&self, kind: SleepKind, id: &FunctionId) -> Option<&ObjectRecord> {

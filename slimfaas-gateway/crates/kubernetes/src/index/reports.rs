@@ -11,6 +11,7 @@ use slimfaas_registry::pod::{Pod, PodState};
 use super::claims::SharedClaims;
 use super::exclusions::Exclusions;
 use super::gateways::GatewayFacts;
+use super::operators::{OperatorIndex, operated_state};
 use super::pods::PodIndex;
 use super::records::ReconcilerFindings;
 use super::tracked_pod::{Replacement, ThawCheck, TrackedPod};
@@ -24,6 +25,7 @@ pub(super) struct ReportSources<'a> {
     pub(super) autoscalers: &'a Autoscalers,
     pub(super) exclusions: &'a Exclusions,
     pub(super) claims: &'a SharedClaims,
+    pub(super) operators: &'a OperatorIndex,
     pub(super) findings: &'a ReconcilerFindings,
     pub(super) gateways: &'a GatewayFacts,
 }
@@ -66,6 +68,10 @@ impl ReportSources<'_> {
                     .of_workload(workload)
                     .any(TrackedPod::has_http_probe),
                 lost_pods: thaws::lost_pods(self.pods, workload, &parsed.spec),
+                operated: operated_state(self.pods, workload, parsed).map(Arc::new),
+                has_pausable_autoscaler: self
+                    .operators
+                    .has_pausable_autoscaler(&workload.as_owner()),
                 ..records::workload_state(
                     self.findings,
                     self.claims,

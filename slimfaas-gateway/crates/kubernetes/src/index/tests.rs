@@ -1,3 +1,5 @@
+mod operators;
+
 use serde_json::{Value, json};
 use slimfaas_kube_objects::failure::{PendingStep, StartEvent};
 use slimfaas_kube_objects::fixtures::decoded;

@@ -71,7 +71,8 @@ impl WorkloadIndex {
         // here, so the stored replicas are kept.
         let is_status_update =
             stored.generation.is_some() && stored.generation == workload.generation;
-        if is_status_update {
+        // An operator's resource may stop by an annotation, which leaves the generation as it is.
+        if is_status_update && stored.operator.is_none() && workload.operator.is_none() {
             workload.replicas_requested = stored.replicas_requested;
             workload.replicas_manager = stored.replicas_manager.clone();
         }

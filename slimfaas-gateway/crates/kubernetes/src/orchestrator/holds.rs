@@ -7,7 +7,6 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::ConfigMap;
 use slimfaas_kube_objects::api::Api;
 use slimfaas_kube_objects::client::RequestError;
-use slimfaas_kube_objects::kinds::SleepKind;
 use slimfaas_kube_objects::workload::record::{NamespaceRecords, ObjectRecord, RECORDS};
 use slimfaas_orchestrator::ScaleError;
 use slimfaas_registry::view::Function;
@@ -39,6 +38,12 @@ impl KubeOrchestrator {
         )))
     }
 
+    fn record_key(&self, member: &Function) -> Option<String> {
+        let index = self.index();
+        let (kind, id) = index.workloads.function_workload(&member.id)?.recorded_as();
+        Some(kind.record_key(&id.name))
+    }
+
     async fn swap_holds(
         &self,
         members: &[Arc<Function>],
@@ -56,8 +61,9 @@ impl KubeOrchestrator {
 
         let mut swaps = Vec::new();
         for member in members {
-            let key = SleepKind::Workload(member.kind).record_key(&member.id.name);
-            if let Some(record) = records.by_key.get(&key) {
+            if let Some(key) = self.record_key(member)
+                && let Some(record) = records.by_key.get(&key)
+            {
                 swaps.push(RecordSwap {
                     key,
                     expected: Some(record.clone()),

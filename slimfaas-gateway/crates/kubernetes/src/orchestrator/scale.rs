@@ -38,6 +38,9 @@ const DRAIN_ROUNDS_MAX: usize = 3;
 /// Interval at which a wake checks whether the controller has seen the last scale-down.
 const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+/// Maximum wait for the watch to show the patch of an operator's resource.
+const WATCH_TIMEOUT: Duration = Duration::from_secs(2);
+
 impl KubeOrchestrator {
     /// Sets the replicas if they are still those that the decision was based on, so that concurrent
     /// changes by users or autoscalers are kept.
@@ -61,7 +64,7 @@ impl KubeOrchestrator {
             self.request(client.compare_and_scale(&object, scaling.to, &patch_params()))
                 .await
         };
-        self.finish_scaling(&workload, scaling, response)
+        self.finish_scaling(&workload, scaling, response).await
     }
 
     /// Unlike a scale-down, this does not become wrong with time, so its wait is not limited.
@@ -144,7 +147,7 @@ impl KubeOrchestrator {
         let response = self
             .request(client.stop(&object, scaling.to, &is_wanted))
             .await;
-        self.finish_scaling(&workload, scaling, response)
+        self.finish_scaling(&workload, scaling, response).await
     }
 
     fn workload_to_stop(&self, scaling: &Scaling) -> Result<Box<Workload>, ScaleError> {
@@ -257,7 +260,7 @@ impl KubeOrchestrator {
     }
 
     /// Reports the response to a change of the replicas.
-    fn finish_scaling(
+    async fn finish_scaling(
         &self,
         workload: &Workload,
         scaling: &Scaling,
@@ -268,7 +271,11 @@ impl KubeOrchestrator {
             return Err(self.report_scale_failure(about, scaling, &error));
         }
 
-        self.publish_replicas(workload, scaling);
+        if workload.operator.is_some() {
+            self.await_watch(scaling).await;
+        } else {
+            self.publish_replicas(workload, scaling);
+        }
         self.event_sender
             .scaled(about, scaling.from, scaling.to, &scaling.reason);
         Ok(())
@@ -286,6 +293,15 @@ impl KubeOrchestrator {
             self.event_sender.not_scaled(about, scaling.to, message);
         }
         failure
+    }
+
+    /// Gives the watch time to show a change. An annotation has no generation, by which the index
+    /// could tell older versions from newer ones.
+    async fn await_watch(&self, scaling: &Scaling) {
+        let deadline = clock::now() + WATCH_TIMEOUT;
+        while self.workload_to_scale(scaling).is_ok() && clock::now() < deadline {
+            tokio::time::sleep(SETTLE_POLL_INTERVAL).await;
+        }
     }
 
     /// Shows the accepted replicas in the registry, ahead of the watch.

@@ -357,6 +357,8 @@ impl SwitchedFunction {
         };
         let mut slice = ServiceSlice::new(&facts.id, &frontend.service, path, is_ipv6);
         slice.pod.clone_from(&frontend.pod);
+        slice.role_service.clone_from(&frontend.role_service);
+        slice.operator_ports = frontend.operator_ports.to_vec();
         slice.includes_unready_pods = frontend.includes_unready_pods;
 
         for port in &frontend.ports {

@@ -107,6 +107,7 @@ mod tests {
             function: function.clone(),
             pod_port: Some(pod_port),
             pod: None,
+            role_service: None,
             includes_unready_pods: false,
         }
     }

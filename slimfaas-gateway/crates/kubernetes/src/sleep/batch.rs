@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::PodTemplateSpec;
 use kube::ResourceExt;
 use slimfaas_config::annotations;
 use slimfaas_config::annotations::NamespaceAnnotations;
-use slimfaas_kube_objects::kinds::{SUSPEND, SleepKind};
+use slimfaas_kube_objects::kinds::{SleepKind, StopMethod};
 use slimfaas_kube_objects::object::{FIELD_MANAGER, Uid};
 use slimfaas_kube_objects::workload::writers::Declarations;
 use slimfaas_model::function::FunctionId;
@@ -115,7 +115,8 @@ impl CronJobFacts {
             uid: Uid::clone(&object.uid),
             generation: cron_job.metadata.generation,
             replicas,
-            declarations: Declarations::of(&cron_job.metadata, &SUSPEND, replicas),
+            declarations: Declarations::of(&cron_job.metadata, &StopMethod::Suspend, replicas),
+            value: None,
             record: None,
         };
 

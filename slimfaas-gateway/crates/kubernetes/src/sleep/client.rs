@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use k8s_openapi::api::apps::v1::ReplicaSet;
+use k8s_openapi::api::autoscaling::v1::Scale;
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::{
     ApiResource, DeleteParams, DynamicObject, ListParams, Patch, PatchParams, Preconditions,
@@ -17,7 +18,7 @@ use serde_json::{Value, json};
 use slimfaas_kube_objects::api::Api;
 use slimfaas_kube_objects::client::{CONFLICT, FORBIDDEN, NOT_FOUND, RequestError};
 use slimfaas_kube_objects::decode::Decode;
-use slimfaas_kube_objects::kinds::{SCALE, SleepKind};
+use slimfaas_kube_objects::kinds::{SleepKind, StopMethod};
 use slimfaas_kube_objects::object::{FIELD_MANAGER, PodOwner, SLEEP_FIELD_MANAGER};
 use slimfaas_kube_objects::pod::{PodFacts, Stage};
 use slimfaas_kube_objects::watches::{PAGE_SIZE, Watchable};
@@ -159,6 +160,11 @@ impl SleepClient {
         replicas: u32,
         overlap: Overlap,
     ) -> Result<(), RequestError> {
+        // Without its record, a start would remove a value that the owner has set.
+        if object.value.is_some() && object.recorded_sleep().is_none() {
+            return Err(RequestError::Outdated);
+        }
+
         let (live, ()) = futures::try_join!(self.confirm(object), self.confirm_record(object))?;
 
         if overlap == Overlap::Excluded && object.replicas == 0 {
@@ -170,7 +176,7 @@ impl SleepClient {
         self.scale(object, live, replicas, &|| true).await
     }
 
-    /// Suspends a CronJob.
+    /// Suspends a CronJob or an autoscaler.
     pub(super) async fn suspend(
         &self,
         object: &SleepObject,
@@ -178,7 +184,9 @@ impl SleepClient {
     ) -> Result<(), RequestError> {
         // A new record for each attempt would defeat the delay after a denial. The last one serves
         // if it outlasts this request.
-        if object.is_stop_pending(clock::utc().timestamp() + REQUEST_SECONDS_MAX) {
+        if object.is_stop_pending(clock::utc().timestamp() + REQUEST_SECONDS_MAX)
+            && object.former_value() == object.value.as_ref()
+        {
             return self.stop(object, 0, &|| true).await;
         }
         self.record_and_stop(object, gateway).await
@@ -254,9 +262,14 @@ impl SleepClient {
 
         // The Deployment's controller adds what else `maxSurge` allows. Beyond that, it would
         // multiply the replicas by their ratio to those during sleep.
-        let patch = json_patch(&SCALE.compare_and_set(0, 1));
-        api.patch_at(SCALE.subresource, &name, &patch_params(), &patch)
-            .await?;
+        let patch = json_patch(&StopMethod::compare_and_scale(0, 1));
+        api.patch_at(
+            StopMethod::Scale.subresource(),
+            &name,
+            &patch_params(),
+            &patch,
+        )
+        .await?;
         tracing::info!(function = %object.id, "started the last working version");
         Ok(())
     }
@@ -268,11 +281,15 @@ impl SleepClient {
         to: u32,
         params: &PatchParams,
     ) -> Result<(), RequestError> {
-        let method = object.kind.stop_method();
-        let patch = json_patch(&method.compare_and_set(object.replicas, to));
+        let patch = json_patch(&StopMethod::compare_and_scale(object.replicas, to));
 
         self.api(object.kind, &object.id.namespace)
-            .patch_at(method.subresource, &object.id.name, params, &patch)
+            .patch_at(
+                StopMethod::Scale.subresource(),
+                &object.id.name,
+                params,
+                &patch,
+            )
             .await?;
         Ok(())
     }
@@ -286,7 +303,7 @@ impl SleepClient {
         is_wanted: &(dyn Fn() -> bool + Sync),
     ) -> Result<(), RequestError> {
         let api = self.api(object.kind, &object.id.namespace);
-        let subresource = object.kind.stop_method().subresource;
+        let subresource = object.kind.stop_method().subresource();
 
         for _ in 0..ATTEMPTS_MAX {
             if !is_wanted() {
@@ -377,9 +394,16 @@ impl SleepClient {
         let live = live.ok_or(RequestError::Outdated)?;
 
         let method = object.kind.stop_method();
+        // An annotation changes without a new generation.
+        if matches!(method, StopMethod::Operator(_))
+            && *method.value_in(&json!(live)) != json!(object.value)
+        {
+            return Err(RequestError::Outdated);
+        }
+
         let is_same = live.metadata.uid.as_deref() == Some(&object.uid)
             && live.metadata.generation == object.generation
-            && Declarations::of(&live.metadata, method, object.replicas) == object.declarations;
+            && Declarations::of(&live.metadata, &method, object.replicas) == object.declarations;
         if is_same {
             Ok(live)
         } else {
@@ -444,15 +468,19 @@ fn scale_patch(
 ) -> (PatchParams, Patch<Value>) {
     let method = object.kind.stop_method();
     let mut patch = json!({"metadata": {"resourceVersion": live.metadata.resource_version}});
-    method.set(&mut patch, replicas);
+    method.set(&mut patch, replicas, object.former_value());
 
     let is_stop = replicas < object.replicas;
     if !is_stop || object.declarations != Declarations::MayEcho {
         return (patch_params(), Patch::Merge(patch));
     }
 
-    patch["apiVersion"] = json!(method.api_version);
-    patch["kind"] = json!(method.kind);
+    let resource = match method {
+        StopMethod::Scale => ApiResource::erase::<Scale>(&()),
+        StopMethod::Suspend | StopMethod::Operator(_) => object.kind.api_resource(),
+    };
+    patch["apiVersion"] = json!(resource.api_version);
+    patch["kind"] = json!(resource.kind);
     patch["metadata"]["name"] = json!(&*object.id.name);
     let params = PatchParams::apply(SLEEP_FIELD_MANAGER).force();
     (params, Patch::Apply(patch))

@@ -33,14 +33,15 @@ use tokio::time::MissedTickBehavior;
 use self::echo_tracker::EchoTrackers;
 use self::queues::SleepQueues;
 use self::rollout_tracker::{RolloutPods, RolloutTracker};
+use super::autoscalers::{self, AutoscalerGoal};
 use super::batch::{BatchObject, CronJobFacts, CronJobGroup};
 use super::client::{OrphanedRecords, SleepClient};
 use super::grace_period;
 use super::overlap::{self, Overlap};
 use super::writes::{SleepWrite, is_superseded};
-use crate::index::Index;
 use crate::index::records::ReconcilerFindings;
-use crate::record_rules::{self, SleepObject};
+use crate::index::{Index, operators};
+use crate::record_rules::{self, Echo, RecordAction, SleepObject};
 use crate::rollout_rules;
 use crate::state::KubeOrchestrator;
 use crate::write_queue::FinishedWrite;
@@ -408,8 +409,23 @@ impl SleepReconciler {
         spec: Option<&FunctionSpec>,
         now: i64,
     ) -> Option<SleepWrite> {
+        // The writes to such a resource are planned for its member.
+        if let Some(member) = index.operators.member_of(&workload.uid) {
+            return self.plan_unused_record(index, member);
+        }
+
         let object = SleepObject::of_workload(workload);
         let echo = self.echoes.observe(&object, now);
+        if workload.record.is_some()
+            && let Some(write) = SleepWrite::disowning(workload)
+        {
+            return Some(write);
+        }
+
+        let goal = self.autoscaler_goal(workload);
+        if goal == Some(AutoscalerGoal::Paused) && object.replicas > 0 {
+            return Some(SleepWrite::Suspend(object));
+        }
         if object.is_stop_pending(now) {
             return None;
         }
@@ -427,6 +443,10 @@ impl SleepReconciler {
             None => None,
         };
         if let Some(action) = action {
+            let stays_paused = goal.is_some_and(|goal| goal != AutoscalerGoal::Running);
+            if stays_paused && matches!(action, RecordAction::Restore(_)) {
+                return None;
+            }
             return Some(SleepWrite::of(object, action, overlap));
         }
 
@@ -437,6 +457,30 @@ impl SleepReconciler {
         }
         let template = rollout_rules::former_version(workload)?;
         Some(SleepWrite::StartFormerVersion(object, template))
+    }
+
+    /// Returns `None` unless `resource` is the autoscaler of a function or a member.
+    fn autoscaler_goal(&self, resource: &Workload) -> Option<AutoscalerGoal> {
+        let target = operators::pausable_target(resource)?;
+        let view = self.kube.registry.view();
+        let function = view.function(&target.id())?;
+        if *function.kind.as_str() != *target.kind {
+            return None;
+        }
+        Some(autoscalers::decide_goal(function))
+    }
+
+    /// Plans the removal of the record that a member had before it stopped through its operator.
+    fn plan_unused_record(&self, index: &Index, member: &Workload) -> Option<SleepWrite> {
+        let mut object = SleepObject::of_workload(member);
+        object.record = index.records.get(object.kind, &object.id).cloned();
+
+        let action = object.decide_restore(&self.kube.options.namespace, Echo::RuledOut)?;
+        Some(SleepWrite::of(
+            object,
+            action,
+            Overlap::of(member, &index.claims),
+        ))
     }
 
     /// Plans the removal of the records whose objects are gone. Tenants can forge thousands, so the

@@ -30,6 +30,7 @@ fn record() -> ObjectRecord {
         uid: "web".to_owned(),
         template: None,
         sleep: None,
+        former: None,
     }
 }
 
@@ -40,6 +41,7 @@ pub(super) fn object(record: Option<ObjectRecord>) -> SleepObject {
         uid: "web".into(),
         generation: Some(1),
         replicas: 1,
+        value: None,
         declarations: Declarations::MayEcho,
         record,
     }

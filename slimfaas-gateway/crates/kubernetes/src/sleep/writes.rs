@@ -2,7 +2,7 @@
 //! logged.
 
 use slimfaas_kube_objects::client::{CONFLICT, NOT_FOUND, RequestError};
-use slimfaas_kube_objects::kinds::SleepKind;
+use slimfaas_kube_objects::workload::Workload;
 use slimfaas_kube_objects::workload::record::ObjectRecord;
 use slimfaas_kube_objects::workload::rollout::TemplateHash;
 
@@ -41,6 +41,14 @@ impl SleepWrite {
             CronJobAction::Restore(action) => Self::of(object, action, Overlap::Allowed),
             CronJobAction::Disown => Self::Disown(object),
         }
+    }
+
+    /// Returns the write that finishes a gateway's last patch of an operator's resource, if any.
+    pub(super) fn disowning(workload: &Workload) -> Option<Self> {
+        if !workload.operator.as_ref()?.has_own_fields {
+            return None;
+        }
+        Some(Self::Disown(SleepObject::of_workload(workload)))
     }
 
     pub(super) fn namespace(&self) -> &str {
@@ -92,8 +100,8 @@ impl SleepWrite {
                     orphans.namespace
                 )
             }
-            Self::Start(object, ..) if object.kind == SleepKind::CronJob => {
-                format!("resume CronJob {}", object.id)
+            Self::Start(object, ..) if object.kind.stop_method().subresource().is_none() => {
+                format!("resume {} {}", object.kind.as_str(), object.id)
             }
             Self::Start(object, replicas, _) => format!("scale {} back to {replicas}", object.id),
             Self::PostponeStart(object) => {
@@ -102,8 +110,12 @@ impl SleepWrite {
             Self::StartFormerVersion(object, _) => {
                 format!("start the last working version of {}", object.id)
             }
-            Self::Suspend(object) => format!("suspend CronJob {}", object.id),
-            Self::Disown(object) => format!("give up the fields of CronJob {}", object.id),
+            Self::Suspend(object) => format!("suspend {} {}", object.kind.as_str(), object.id),
+            Self::Disown(object) => format!(
+                "give up the fields of {} {}",
+                object.kind.as_str(),
+                object.id
+            ),
             Self::DeletePod(pod) => format!("delete pod {}/{}", pod.namespace, pod.name),
         }
     }

@@ -9,6 +9,7 @@ use futures::stream::{BoxStream, StreamExt};
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::core::v1::{Event as ClusterEvent, Namespace};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
+use kube::api::DynamicObject;
 use kube::runtime::watcher;
 use kube::{Client, ResourceExt};
 use slimfaas_config::annotations::NamespaceAnnotations;
@@ -115,6 +116,14 @@ impl WatchedKind {
         ])
     }
 
+    /// Returns whether it is normal for a cluster to lack the kind.
+    pub(crate) fn is_optional(self) -> bool {
+        match self {
+            Self::Workloads(kind) => kind.operator_row().is_some(),
+            _ => self == Self::DestinationRules,
+        }
+    }
+
     /// Returns the name of the resource.
     pub(crate) fn plural(self) -> &'static str {
         match self {
@@ -144,14 +153,15 @@ impl WatchedKind {
                 WatchScope::Cluster => watch_namespaces(client, selection.clone()),
                 WatchScope::Namespace(name) => poll_namespace(client, name, selection.names.len()),
             },
+            Self::Workloads(kind) if self.is_optional() => {
+                watch_optional(self, workload_api(client, scope, kind), move |object| {
+                    read_workload(kind, object)
+                })
+            }
             Self::Workloads(kind @ WorkloadKind::Custom(_)) => follow(
                 workload_api(client, scope, kind),
                 config(),
-                move |object| {
-                    Workload::of_object(kind, object)
-                        .map(Box::new)
-                        .map(Change::Workload)
-                },
+                move |object| read_workload(kind, object),
                 move |notice| Change::Notice(self, notice),
             ),
             // Built-in kinds reach their readers without the cost of a `DynamicObject`.
@@ -224,20 +234,32 @@ fn watch_policies(client: &Client, scope: &WatchScope) -> BoxStream<'static, Cha
     )
 }
 
-/// Watches DestinationRules, and lists them again after a failed watch. Istio may be installed or
-/// removed at any time, and only a list shows that their kind does not exist.
-fn watch_destination_rules(client: &Client, scope: &WatchScope) -> BoxStream<'static, Change> {
-    let api = dynamic_api(client, scope, &destination_rule::api_resource());
+/// Watches a kind that may be installed or removed at any time. It is listed again after a failed
+/// watch, since only a list shows that a kind does not exist.
+fn watch_optional(
+    kind: WatchedKind,
+    api: Api<DynamicObject>,
+    read: impl Fn(DynamicObject) -> Option<Change> + Send + 'static,
+) -> BoxStream<'static, Change> {
     let events = stream::repeat(api)
         .map(|api| with_backoff(api.watch(config()), ListPermission::Optional))
         .flat_map(|events| until_error(events, is_failed_watch))
         .boxed();
 
-    into_changes(
-        events,
-        |object| SubsetRule::of(object).map(Box::new).map(Change::SubsetRule),
-        |notice| Change::Notice(WatchedKind::DestinationRules, notice),
-    )
+    into_changes(events, read, move |notice| Change::Notice(kind, notice))
+}
+
+fn watch_destination_rules(client: &Client, scope: &WatchScope) -> BoxStream<'static, Change> {
+    let api = dynamic_api(client, scope, &destination_rule::api_resource());
+    watch_optional(WatchedKind::DestinationRules, api, |object| {
+        SubsetRule::of(object).map(Box::new).map(Change::SubsetRule)
+    })
+}
+
+fn read_workload(kind: WorkloadKind, object: DynamicObject) -> Option<Change> {
+    Workload::of_object(kind, object)
+        .map(Box::new)
+        .map(Change::Workload)
 }
 
 /// Ends the events of a watcher [`RELIST_DELAY`] after an error that `needs_list`.

@@ -124,10 +124,7 @@ pub enum Conflict {
     )]
     DrainWouldOverlap(u64),
     /// An operator would undo the scaling, or take it for a failure.
-    #[error(
-        "it stays up, because the operator of the {0} owns it; use that operator's own \
-         way to hibernate"
-    )]
+    #[error("it stays up, because the operator of the {0} owns it; see docs/guides/operators.md")]
     Operated(String),
     /// The proxy of a service mesh relays the connections of a gateway or of the function.
     #[error(

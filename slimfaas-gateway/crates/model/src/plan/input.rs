@@ -81,6 +81,8 @@ pub struct WorkloadLifecycle {
     pub deletes_claims: bool,
     /// Kind and name of the object from which an operator maintains the workload.
     pub controller: Option<String>,
+    /// An operator stops the pods for the gateway, which must neither delete nor freeze them.
+    pub stops_by_operator: bool,
     /// The GitOps tool that manages the workload.
     pub gitops: Option<GitOpsTool>,
 }

@@ -138,6 +138,10 @@ fn resolve_drain(
     workload: WorkloadTraits<'_>,
     conflicts: &mut Vec<Conflict>,
 ) -> PodDrain {
+    if workload.lifecycle.stops_by_operator {
+        return PodDrain::None;
+    }
+
     let own_period = workload.pod.grace_period.unwrap_or(DEFAULT_GRACE_PERIOD);
     let declared = input.spec.drain_time;
     if workload.excludes_overlap {
@@ -167,7 +171,7 @@ fn resolve_freezing(
     workload: WorkloadTraits<'_>,
     conflicts: &mut Vec<Conflict>,
 ) -> bool {
-    if input.spec.freeze_for.is_none() {
+    if input.spec.freeze_for.is_none() || workload.lifecycle.stops_by_operator {
         return false;
     }
     if let Some(conflict) = conflict_of_freezing(input, workload) {

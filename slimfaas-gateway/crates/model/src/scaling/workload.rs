@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::operator::OperatedState;
+
 /// The state of a function's workload beyond its replicas and pods. The default describes a local
 /// process.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -41,6 +43,20 @@ pub struct WorkloadState {
     pub can_surge: bool,
     /// The GitOps tool that manages the workload.
     pub gitops: Option<GitOpsTool>,
+    /// `None` unless an operator stops and starts the pods for the gateway.
+    pub operated: Option<Arc<OperatedState>>,
+    /// The gateway can pause the resource from which the workload's autoscaler is created.
+    pub has_pausable_autoscaler: bool,
+}
+
+impl WorkloadState {
+    /// Returns whether a pod has the role by which a Service selects.
+    pub fn has_role(&self, pod: &Arc<str>, service: &str) -> bool {
+        self.operated
+            .as_ref()
+            .and_then(|operated| operated.pods_by_service.get(service))
+            .is_some_and(|pods| pods.contains(pod))
+    }
 }
 
 /// The steps from a request for replicas until other workloads can use them, in order.

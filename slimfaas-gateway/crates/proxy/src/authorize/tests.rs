@@ -41,6 +41,7 @@ fn target(pod_port: Option<u16>) -> ServiceTarget {
         function: FunctionId::new("shop", "orders"),
         pod_port,
         pod: None,
+        role_service: None,
         includes_unready_pods: false,
     }
 }

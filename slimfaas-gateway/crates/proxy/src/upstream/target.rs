@@ -31,7 +31,7 @@ impl TargetEndpoints {
             .pods
             .iter()
             .filter(|pod| pod.state == *state)
-            .filter(|pod| target.pod.as_ref().is_none_or(|name| *name == pod.name))
+            .filter(|pod| is_selected(function, target, pod))
             .filter_map(|pod| self.endpoint(function, pod, target.pod_port?, protocol))
             .collect()
     }
@@ -79,9 +79,19 @@ impl TargetEndpoints {
     }
 }
 
+fn is_selected(function: &Function, target: &ServiceTarget, pod: &Pod) -> bool {
+    if let Some(service) = &target.role_service
+        && !function.workload.has_role(&pod.name, service)
+    {
+        return false;
+    }
+    target.pod.as_ref().is_none_or(|name| *name == pod.name)
+}
+
 #[cfg(test)]
 mod tests {
     use slimfaas_model::function::{FunctionId, WorkloadKind};
+    use slimfaas_model::scaling::operator::OperatedState;
     use slimfaas_registry::{FunctionReport, Registry};
 
     use super::*;
@@ -128,6 +138,7 @@ mod tests {
                 function: id.clone(),
                 pod_port: Some(22),
                 pod: pod.map(Arc::from),
+                role_service: None,
                 includes_unready_pods: true,
             };
             let first = cache.select(&function, &target, UpstreamProtocol::H2c, &state);
@@ -137,5 +148,21 @@ mod tests {
             let second = cache.select(&function, &target, UpstreamProtocol::H2c, &state);
             assert!(first.iter().zip(&*second).all(|(a, b)| a.id == b.id));
         }
+
+        let mut operated = Function::clone(&function);
+        operated.workload.operated = Some(Arc::new(OperatedState {
+            is_ready: true,
+            pods_by_service: [("db-rw".into(), vec!["db-1".into()])].into(),
+        }));
+        let primary = ServiceTarget {
+            function: id,
+            pod_port: Some(22),
+            pod: None,
+            role_service: Some("db-rw".into()),
+            includes_unready_pods: false,
+        };
+        let endpoints = cache.select(&operated, &primary, UpstreamProtocol::H2c, &Ready);
+        let pods: Vec<_> = endpoints.iter().map(|endpoint| &*endpoint.pod).collect();
+        assert_eq!(pods, ["db-1"]);
     }
 }

@@ -43,12 +43,19 @@ impl DroppedWorkloads {
 
         for old in &installed.workload_kinds {
             let mut kinds = next.workload_kinds.iter();
-            if !kinds.any(|new| new.group == old.group && new.kind == old.kind) {
+            if !kinds.any(|new| can_restore(new, old)) {
                 dropped.kinds.push(old.clone());
             }
         }
         dropped
     }
+}
+
+/// Returns whether the `new` row undoes the stops of the `old` one.
+fn can_restore(new: &CustomKind, old: &CustomKind) -> bool {
+    let new_patch = new.operator.as_ref().map(|row| &row.stop);
+    let old_patch = old.operator.as_ref().map(|row| &row.stop);
+    new.group == old.group && new.kind == old.kind && new_patch == old_patch
 }
 
 pub(super) fn selection(config: &Config) -> NamespaceSelection {
@@ -125,5 +132,14 @@ mod tests {
         check("WorkloadKinds", "", &["Rollout"]);
         check("Ports", "21000-21999", &[]);
         check("Ports", "", &["own", "preview", "shop"]);
+    }
+
+    #[test]
+    fn drops_a_kind_whose_patch_changes() {
+        let rows = serde_json::json!([{
+            "group": "a.io", "version": "v1", "kind": "Rollout", "resource": "rollouts",
+            "stop": {"field": "pause", "value": true},
+        }]);
+        check("WorkloadKinds", &rows.to_string(), &["Rollout"]);
     }
 }

@@ -204,6 +204,10 @@ impl<'a> RestorePass<'a> {
     }
 
     fn plan_workload(&self, workload: &Workload, now: i64) -> Option<SleepWrite> {
+        if let Some(write) = SleepWrite::disowning(workload) {
+            return Some(write);
+        }
+
         let object = SleepObject::of_workload(workload);
         if object.is_stop_pending(now) {
             return None;

@@ -558,3 +558,33 @@ async fn a_group_at_its_scheduled_minimum_is_awake() {
     pass_seconds(1000).await;
     running.check_group(GroupPhase::Awake, &["web"]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_group_waits_for_the_pause_of_its_autoscalers() {
+    let running = woken(&[]).await;
+    let keda = Autoscaler {
+        name: "keda".into(),
+        is_keda: true,
+        replicas_min: 1,
+    };
+    *running.orchestrator.autoscaler.lock() = Some(Arc::new(keda));
+    for name in ["api", "web"] {
+        let pausable = WorkloadState {
+            has_pausable_autoscaler: true,
+            ..WorkloadState::default()
+        };
+        running.set_state(name, pausable);
+    }
+    let web = running.orchestrator.function("web");
+
+    pass_seconds(1).await;
+    assert!(!web.live.decision().pauses_autoscaler);
+
+    pass_seconds(1000).await;
+    running.check_group(GroupPhase::Stopping, &["api", "web"]);
+    assert!(web.live.decision().pauses_autoscaler);
+
+    *running.orchestrator.autoscaler.lock() = None;
+    running.become_ready(&["api", "web"]).await;
+    running.check_group(GroupPhase::Asleep, &[]);
+}

@@ -1,0 +1,146 @@
+//! Members that stop through the resource of an operator.
+
+use slimfaas_config::workload_kinds;
+use slimfaas_kube_objects::network_policy::PodLabels;
+use slimfaas_model::plan::{PodData, PodDrain, ScaleToZero};
+
+use super::*;
+use crate::record_rules::SleepObject;
+
+/// Reads the resource `db` by a row, after completing both with their names.
+fn resource(mut row: Value, mut object: Value) -> Workload {
+    let names = json!({"group": "a.io", "version": "v1", "kind": "Db", "resource": "dbs"});
+    json_patch::merge(&mut row, &names);
+    let metadata = json!({"uid": "db", "namespace": DEMO, "name": "db", "generation": 1});
+    json_patch::merge(&mut object, &json!({"metadata": metadata}));
+
+    let mut kinds = workload_kinds::parse(&json!([row]).to_string()).unwrap();
+    Workload::of_object(kinds.remove(0).leak(), decoded(&object)).unwrap()
+}
+
+fn with_pods(annotations: &Value) -> Workload {
+    let row = json!({
+        "stop": {"annotation": "a.io/sleep", "value": "on"},
+        "readyCondition": "Ready",
+        "pods": {"labels": {"db": "{name}"}, "ports": {"sql": 5000}},
+        "roleLabels": ["role"],
+    });
+    resource(row, json!({"metadata": {"annotations": annotations}}))
+}
+
+fn with_workload(size: u32, annotations: &Value) -> Workload {
+    let row = json!({"stop": {"field": "size", "value": 0}});
+    resource(
+        row,
+        json!({"metadata": {"annotations": annotations}, "spec": {"size": size}}),
+    )
+}
+
+fn owned(name: &str) -> Workload {
+    let mut set = stateful_set(name, name);
+    set.controller_uid = Some("db".into());
+    set.lifecycle.controller = Some("Db db".to_owned());
+    set.function.as_mut().unwrap().pod.data = PodData::Kept;
+    set
+}
+
+fn stays_up(index: &Index) -> bool {
+    index.plan(&id("server")).unwrap().sleep.scale_to_zero == ScaleToZero::Harmful
+}
+
+#[test]
+fn a_resource_with_pods_is_a_member_unless_it_opts_out() {
+    let mut index = index_with_group();
+
+    for (annotations, expected) in [
+        (json!({}), Some(1)),
+        (json!({"a.io/sleep": "on"}), Some(0)),
+        (json!({"a.io/sleep": "off"}), Some(1)),
+        (json!({"SlimFaas/Function": "false"}), None),
+    ] {
+        index.put_workload(with_pods(&annotations));
+        let report = index.report(&id("db"));
+        assert_eq!(report.map(|report| report.replicas_requested), expected);
+    }
+}
+
+#[test]
+fn the_pods_of_an_operator_are_never_drained() {
+    let mut index = index_with_group();
+    index.put_workload(with_pods(&json!({"SlimFaas/DrainSeconds": "60"})));
+
+    assert_eq!(index.plan(&id("db")).unwrap().sleep.drain, PodDrain::None);
+}
+
+#[test]
+fn a_service_leads_only_to_the_pods_with_its_role() {
+    let mut index = index_with_group();
+    index.put_workload(with_pods(&json!({})));
+    for (name, selector) in [
+        ("db-rw", json!({"db": "db", "role": "primary"})),
+        ("other-rw", json!({"db": "other", "role": "primary"})),
+        ("any-rw", json!({"role": "primary"})),
+    ] {
+        let service = json!({
+            "metadata": {"uid": name, "namespace": DEMO, "name": name},
+            "spec": {"selector": selector, "ports": [{"port": 1, "targetPort": "sql"}]},
+        });
+        index.set_service(&name.into(), ServiceFacts::of(decoded(&service)));
+    }
+    for (uid, role) in [("1", "replica"), ("2", "primary")] {
+        index.put_pod(PodFacts {
+            labels: PodLabels::of(&[("role".to_owned(), role.to_owned())].into()),
+            ..ready_pod(uid, "Db/db", &format!("10.0.0.{uid}"))
+        });
+    }
+
+    let routes = index.plan(&id("db")).unwrap().traffic.routes;
+    let frontends = index.addresses(&id("db"), &routes, 1).frontends;
+    assert_eq!(frontends.len(), 1);
+    assert_eq!(frontends[0].ready_pods, [IpAddr::from([10, 0, 0, 2])]);
+    assert_eq!(frontends[0].role_service.as_deref(), Some("db-rw"));
+
+    let state = index.report(&id("db")).unwrap().workload;
+    assert!(state.has_role(&"pod-2".into(), "db-rw"));
+    assert!(!state.has_role(&"pod-1".into(), "db-rw"));
+}
+
+#[test]
+fn an_owned_workload_stops_through_its_resource() {
+    let mut index = index_with_group();
+    index.put_workload(owned("server"));
+    assert!(stays_up(&index));
+
+    index.put_workload(with_workload(3, &json!({})));
+    assert!(!stays_up(&index));
+    assert_eq!(index.operators.take_changes(), [id("server")]);
+
+    let member = index.workloads.function_workload(&id("server")).unwrap();
+    let object = SleepObject::of_workload(member);
+    let record = object.record_of(DEMO, None, object.sleep_to(0, 0));
+    assert_eq!(object.kind.record_key(&object.id.name), "dbs.a.io_db");
+    assert_eq!(json!(record)["former"], 3);
+
+    index.put_workload(with_workload(0, &json!({})));
+    assert_eq!(index.report(&id("server")).unwrap().replicas_requested, 0);
+
+    index.remove_workload(&"db".into());
+    assert!(stays_up(&index));
+}
+
+#[test]
+fn a_sibling_an_opt_out_or_data_keeps_an_owned_workload_up() {
+    let opted_out = with_workload(3, &json!({"SlimFaas/Function": "false"}));
+    let mut deletes_claims = owned("server");
+    deletes_claims.lifecycle.deletes_claims = true;
+
+    for change in [owned("proxy"), opted_out, deletes_claims] {
+        let mut index = index_with_group();
+        index.put_workload(with_workload(3, &json!({})));
+        index.put_workload(owned("server"));
+        assert!(!stays_up(&index));
+
+        index.put_workload(change);
+        assert!(stays_up(&index));
+    }
+}

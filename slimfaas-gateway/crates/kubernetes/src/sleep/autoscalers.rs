@@ -1,0 +1,33 @@
+//! Pauses the autoscaler of a member while its group is not in use, as for KEDA's ScaledObject.
+//!
+//! The operator confirms the pause by deleting its HorizontalPodAutoscaler. From then on, the
+//! member stops and wakes like any other: in order, and with its own record.
+
+use slimfaas_model::scaling::group::GroupPhase;
+use slimfaas_registry::view::Function;
+
+/// The state in which the resource of an autoscaler should be.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum AutoscalerGoal {
+    Running,
+    Paused,
+    Unchanged,
+}
+
+/// Decides for the autoscaler of a function or a member.
+pub(super) fn decide_goal(target: &Function) -> AutoscalerGoal {
+    if target.spec.group.is_none() {
+        return AutoscalerGoal::Running;
+    }
+
+    let wants_pause = target.live.decision().pauses_autoscaler;
+    match target.group_phase() {
+        // The autoscaler could stop a member for which callers wait.
+        None | Some(GroupPhase::Starting) => AutoscalerGoal::Unchanged,
+        Some(GroupPhase::Awake) => AutoscalerGoal::Running,
+        // Without a HorizontalPodAutoscaler, the owner may have paused it in another way.
+        Some(_) if wants_pause && target.autoscaler.is_some() => AutoscalerGoal::Paused,
+        Some(_) if wants_pause || target.replicas_requested == 0 => AutoscalerGoal::Unchanged,
+        Some(_) => AutoscalerGoal::Running,
+    }
+}

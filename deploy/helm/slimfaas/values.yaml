@@ -21,7 +21,10 @@ namespaceLabel: ""
 
 # Custom resources that can be functions or members, like Deployments (docs/reference/kubernetes.md#other-kinds-of-workloads):
 #   - {group: argoproj.io, version: v1alpha1, kind: Rollout, resource: rollouts}
+# A row with `stop` lets the resource of an operator sleep with its group (docs/guides/operators.md).
 workloadKinds: []
+# The rows of operators.yaml to add: cloudnative-pg, keda. The gateway may then patch those resources.
+operators: []
 
 # Domains whose host names belong to functions, which are served at NAME.DOMAIN (docs/guides/web-applications.md). `ingress` and
 # `httpRoute` route *.DOMAIN.

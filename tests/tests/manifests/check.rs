@@ -315,3 +315,20 @@ fn each_missing_rule_is_found(good: &[Value], role: usize) -> Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn the_shipped_rows_are_valid_and_have_their_permissions() -> Result<()> {
+    let Some(renderer) = renderer("the_shipped_rows_are_valid_and_have_their_permissions") else {
+        return Ok(());
+    };
+    let options = "services.enabled=true,replicas=3,operators={cloudnative-pg,keda}";
+    let chart = renderer.chart("default", &[options])?;
+    assert!(chart.contains("cnpg.io/hibernation"));
+
+    let mut all = objects(&chart)?;
+    all.extend(objects(
+        &renderer.for_agent().chart("slimfaas-system", &[])?,
+    )?);
+    assert_eq!(check(&all)?, [""; 0]);
+    Ok(())
+}

@@ -65,12 +65,12 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 - apiGroups: [events.k8s.io]
   resources: [events]
   verbs: [create, patch]
-{{- range .Values.workloadKinds }}
+{{- range include "slimfaas.kindRows" . | fromJsonArray }}
 - apiGroups: [{{ .group | quote }}]
   resources: [{{ .resource | quote }}]
   verbs: [list, watch]
 - apiGroups: [{{ .group | quote }}]
-  resources: [{{ printf "%s/scale" .resource | quote }}]
+  resources: [{{ hasKey . "stop" | ternary .resource (printf "%s/scale" .resource) | quote }}]
   verbs: [patch]
 {{- end }}
 {{- end }}
@@ -134,13 +134,24 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- toYaml $own }}
 {{- end }}
 
-{{/* The value of SlimFaas__WorkloadKinds. */}}
+{{/* The rows of `workloadKinds` and of `operators`, as a JSON array. */}}
+{{- define "slimfaas.kindRows" -}}
+{{- $rows := .Values.workloadKinds | default list }}
+{{- range .Values.operators }}
+{{- $rows = append $rows (get ($.Files.Get "operators.yaml" | fromYaml) .) }}
+{{- end }}
+{{- toJson $rows }}
+{{- end }}
+
+{{/* The value of SlimFaas__WorkloadKinds: a list of names, unless a row has more than its four names. */}}
 {{- define "slimfaas.workloadKinds" -}}
 {{- $kinds := list }}
-{{- range .Values.workloadKinds }}
+{{- $needsJson := false }}
+{{- range include "slimfaas.kindRows" . | fromJsonArray }}
 {{- $kinds = append $kinds (printf "%s/%s/%s/%s" .group .version .kind .resource) }}
+{{- $needsJson = or $needsJson (gt (len .) 4) }}
 {{- end }}
-{{- join "," $kinds }}
+{{- ternary (include "slimfaas.kindRows" .) (join "," $kinds) $needsJson }}
 {{- end }}
 
 {{/* The entries of `env` that decide what the gateways can wake. */}}

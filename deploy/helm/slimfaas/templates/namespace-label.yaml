@@ -2,6 +2,7 @@
 {{- $name := printf "slimfaas-%s" $.Release.Namespace }}
 {{- $label := splitList "=" . }}
 {{- $named := prepend $.Values.namespaces $.Release.Namespace }}
+{{- $rows := include "slimfaas.kindRows" $ | fromJsonArray }}
 # RBAC cannot select namespaces by a label, so these rules apply everywhere. The policy below restricts them.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
@@ -48,7 +49,7 @@ spec:
         - {key: {{ first $label | quote }}, operator: NotIn, values: [{{ last $label | quote }}]}
         - {key: kubernetes.io/metadata.name, operator: NotIn, values: {{ toJson $named }}}
     resourceRules:
-      - apiGroups: ["", apps, batch, discovery.k8s.io{{ range $.Values.workloadKinds }}, {{ .group | quote }}{{ end }}]
+      - apiGroups: ["", apps, batch, discovery.k8s.io{{ range $rows }}, {{ .group | quote }}{{ end }}]
         apiVersions: ["*"]
         resources: ["*/*"]
         operations: [CREATE, UPDATE, DELETE]
@@ -82,6 +83,39 @@ spec:
         variables.keepsRelations && oldObject.spec.suspend && !object.spec.suspend && (size(variables.suspensionManagers) == 0
         || variables.suspensionManagers.exists(manager, manager in ['slimfaas', 'slimfaas-sleep']))
         && object.spec.jobTemplate == oldObject.spec.jobTemplate && object.spec.schedule == oldObject.spec.schedule
+    {{- range $number, $row := $rows }}
+    {{- with $row.stop }}
+    {{- $isField := hasKey . "field" }}
+    {{- $key := .field | default .annotation }}
+    {{- $changed := ternary "?spec" "metadata.?annotations" $isField }}
+    {{- $kept := ternary "metadata.?annotations" "?spec" $isField }}
+    {{- $managed := ternary "[?'f:spec']" "[?'f:metadata'][?'f:annotations']" $isField }}
+    {{- $old := printf "variables.oldFields%d" $number }}
+    {{- $new := printf "variables.newFields%d" $number }}
+    - name: oldFields{{ $number }}
+      expression: dyn(oldObject.{{ $changed }}.orValue({}))
+    - name: newFields{{ $number }}
+      expression: dyn(object.{{ $changed }}.orValue({}))
+    - name: stopManagers{{ $number }}
+      expression: >-
+        oldObject.metadata.?managedFields.orValue([]).filter(entry,
+        entry.?fieldsV1{{ $managed }}[?'f:{{ $key }}'].hasValue()).map(entry, entry.manager)
+    # As for a CronJob: only the row's field may change, and only away from a gateway's stop.
+    - name: resumesKind{{ $number }}
+      expression: >-
+        request.operation == 'UPDATE' && variables.subresource == ''
+        && request.resource.group == '{{ $row.group }}' && request.resource.resource == '{{ $row.resource }}'
+        && object.metadata.?ownerReferences.orValue([]) == oldObject.metadata.?ownerReferences.orValue([])
+        && object.metadata.?finalizers.orValue([]) == oldObject.metadata.?finalizers.orValue([])
+        && object.metadata.?labels.orValue({}) == oldObject.metadata.?labels.orValue({})
+        && object.{{ $kept }}.orValue({}) == oldObject.{{ $kept }}.orValue({})
+        && {{ $old }}.all(key, key == '{{ $key }}' || key in {{ $new }})
+        && {{ $new }}.all(key, key == '{{ $key }}' || (key in {{ $old }} && {{ $old }}[key] == {{ $new }}[key]))
+        && ({{ $old }} == {{ $new }} || ('{{ $key }}' in {{ $old }} && {{ $old }}['{{ $key }}'] == {{ toJson .value }}))
+        && (size(variables.stopManagers{{ $number }}) == 0
+        || variables.stopManagers{{ $number }}.exists(manager, manager in ['slimfaas', 'slimfaas-sleep']))
+    {{- end }}
+    {{- end }}
     # RBAC restricts the name.
     - name: changesRecords
       expression: request.resource.resource == 'configmaps' && request.operation != 'CREATE'
@@ -93,6 +127,7 @@ spec:
     - expression: >-
         variables.addsReplicas || variables.disownsCronJob || variables.resumesCronJob || variables.changesRecords
         || variables.deletesOwnObject
+        {{- range $number, $row := $rows }}{{ if $row.stop }} || variables.resumesKind{{ $number }}{{ end }}{{ end }}
       reason: Forbidden
       message: {{ printf "this namespace lacks the label %s" . | quote }}
 ---

@@ -8,6 +8,6 @@ mod ownership;
 mod request;
 mod store;
 
-pub use self::ownership::{FieldManager, managers_of};
+pub use self::ownership::{FieldManager, field_of, managers_of, set_field};
 pub use self::request::{ModelError, ModelRequest, ObjectKey, RequestVerb};
 pub use self::store::{ApiServerModel, ObjectChange, encode};

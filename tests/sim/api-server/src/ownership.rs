@@ -1,8 +1,9 @@
 //! Field ownership (KEP-555) for a few fields of `spec`, each of which counts as one value.
+//! A name with a slash stands for an annotation.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use crate::request::{ModelError, ModelRequest, RequestVerb};
 
@@ -41,10 +42,45 @@ impl FieldManager {
 /// Returns the managers that own a `field` of an object's `spec`.
 pub fn managers_of(object: &Value, field: &str) -> BTreeSet<FieldManager> {
     let name = format!("f:{field}");
+    let parent = if is_annotation(field) {
+        "/fieldsV1/f:metadata/f:annotations"
+    } else {
+        "/fieldsV1/f:spec"
+    };
     entries(object)
-        .filter(|entry| entry["fieldsV1"]["f:spec"].get(&name).is_some())
+        .filter(|entry| {
+            entry
+                .pointer(parent)
+                .is_some_and(|fields| fields.get(&name).is_some())
+        })
         .map(FieldManager::of_entry)
         .collect()
+}
+
+fn is_annotation(field: &str) -> bool {
+    field.contains('/')
+}
+
+/// Returns a `field` of an object's `spec` or an annotation, or null.
+pub fn field_of<'a>(object: &'a Value, field: &str) -> &'a Value {
+    if is_annotation(field) {
+        &object["metadata"]["annotations"][field]
+    } else {
+        &object["spec"][field]
+    }
+}
+
+/// Sets what [`field_of`] returns. Null removes the field.
+pub fn set_field(object: &mut Value, field: &str, value: &Value) {
+    let parent = if is_annotation(field) {
+        &mut object["metadata"]["annotations"]
+    } else {
+        &mut object["spec"]
+    };
+    json_patch::merge(parent, &json!({field: null}));
+    if !value.is_null() {
+        parent[field] = value.clone();
+    }
 }
 
 fn entries(object: &Value) -> impl Iterator<Item = &Value> {
@@ -58,6 +94,8 @@ fn tracked_fields(resource: &str) -> &'static [&'static str] {
     match resource {
         "deployments" | "statefulsets" => &["replicas", "template", "selector"],
         "cronjobs" => &["suspend", "jobTemplate", "schedule"],
+        "clusters" | "scalers" => &["example.com/stopped", "template", "selector"],
+        "brokers" => &["size", "template", "selector"],
         _ => &[],
     }
 }
@@ -81,7 +119,7 @@ pub(crate) fn record(
         None => live.clone(),
     };
 
-    let mut owned = BTreeMap::<FieldManager, Map<String, Value>>::new();
+    let mut owned = BTreeMap::<FieldManager, Value>::new();
     for &field in tracked {
         let mut managers = managers_of(&source, field);
         match (request.subresource.as_str(), field) {
@@ -92,7 +130,12 @@ pub(crate) fn record(
 
         for manager in managers {
             let fields = owned.entry(manager).or_default();
-            fields.insert(format!("f:{field}"), json!({}));
+            let parent = if is_annotation(field) {
+                &mut fields["f:metadata"]["f:annotations"]
+            } else {
+                &mut fields["f:spec"]
+            };
+            parent[format!("f:{field}")] = json!({});
         }
     }
 
@@ -103,7 +146,7 @@ pub(crate) fn record(
             "manager": manager.name,
             "operation": manager.operation,
             "time": now,
-            "fieldsV1": {"f:spec": fields},
+            "fieldsV1": fields,
         });
         if !manager.subresource.is_empty() {
             entry["subresource"] = json!(manager.subresource);
@@ -128,16 +171,22 @@ fn write_field(
     live: &Value,
     new: &mut Value,
 ) -> Result<(), ModelError> {
-    if request.verb != RequestVerb::Apply || !request.body["spec"][field].is_null() {
-        return transfer(request, managers, &live["spec"][field], &new["spec"][field]);
+    if request.verb != RequestVerb::Apply || !field_of(&request.body, field).is_null() {
+        return transfer(
+            request,
+            managers,
+            field_of(live, field),
+            field_of(new, field),
+        );
     }
 
     let was_manager = managers.remove(&FieldManager::of_request(request));
-    new["spec"][field] = if was_manager && managers.is_empty() {
-        Value::Null
+    let value = if was_manager && managers.is_empty() {
+        &Value::Null
     } else {
-        live["spec"][field].clone()
+        field_of(live, field)
     };
+    set_field(new, field, value);
     Ok(())
 }
 

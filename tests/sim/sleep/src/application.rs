@@ -2,7 +2,7 @@
 //! a seed's CPU time.
 
 use serde_json::{Value, json};
-use slimfaas_api_server_model::{ApiServerModel, ObjectKey};
+use slimfaas_api_server_model::{ApiServerModel, ObjectKey, field_of, set_field};
 
 pub(crate) const NAMESPACE: &str = "shop";
 pub(crate) const NAMESPACE_LABEL: &str = "served";
@@ -12,10 +12,14 @@ pub(crate) const NODE: &str = "node";
 /// Ends the tag of an image whose pods never become ready.
 pub(crate) const BROKEN: &str = "broken";
 
+/// The size of a running broker. It is not the default, so only a record can restore it.
+pub(crate) const BROKER_SIZE: u64 = 2;
+
 const IDLE_SECONDS: &str = "5";
 const PORT: u16 = 8080;
 
-/// A workload or the CronJob. The CronJob counts as one replica, or none while it is suspended.
+/// A workload, the CronJob or an operator's resource. The last two count as one replica, or none
+/// while they are stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Component {
     /// A Deployment with a Service, which the callers use.
@@ -28,16 +32,33 @@ pub(crate) enum Component {
     Worker,
     /// A CronJob.
     Report,
+    /// A resource that owns its pod, and stops by an annotation, as for CloudNativePG.
+    Cluster,
+    /// A resource that owns a StatefulSet, and stops by a number in its spec, as for RabbitMQ.
+    Broker,
+    /// A resource that keeps the worker up unless an annotation pauses it, as for KEDA.
+    Scaler,
 }
 
 impl Component {
-    const ALL: [Self; 5] = [
+    const ALL: [Self; 8] = [
         Self::Web,
         Self::Cache,
         Self::Database,
         Self::Worker,
         Self::Report,
+        Self::Cluster,
+        Self::Broker,
+        Self::Scaler,
     ];
+
+    pub(crate) fn has_operator(self) -> bool {
+        matches!(self, Self::Cluster | Self::Broker | Self::Scaler)
+    }
+
+    pub(crate) fn has_pods(self) -> bool {
+        !matches!(self, Self::Report | Self::Scaler)
+    }
 
     pub(crate) fn name(self) -> &'static str {
         match self {
@@ -46,6 +67,9 @@ impl Component {
             Self::Database => "database",
             Self::Worker => "worker",
             Self::Report => "report",
+            Self::Cluster => "cluster",
+            Self::Broker => "broker",
+            Self::Scaler => "scaler",
         }
     }
 
@@ -64,6 +88,9 @@ impl Component {
             Self::Web | Self::Cache | Self::Worker => "deployments",
             Self::Database => "statefulsets",
             Self::Report => "cronjobs",
+            Self::Cluster => "clusters",
+            Self::Broker => "brokers",
+            Self::Scaler => "scalers",
         };
         ObjectKey::new(resource, NAMESPACE, self.name())
     }
@@ -72,21 +99,36 @@ impl Component {
     pub(crate) fn possible_replicas(self) -> &'static [u64] {
         match self {
             Self::Web => &[2, 1, 3],
-            Self::Cache | Self::Report => &[1, 0],
+            Self::Cache | Self::Report | Self::Cluster | Self::Broker | Self::Scaler => &[1, 0],
             Self::Database | Self::Worker => &[1, 0, 2],
         }
     }
 
-    /// Returns the field of `spec` that a sleep changes.
+    /// Returns the field of `spec` or the annotation that a sleep changes.
     pub(crate) fn field(self) -> &'static str {
         match self {
             Self::Report => "suspend",
+            Self::Cluster | Self::Scaler => "example.com/stopped",
+            Self::Broker => "size",
             _ => "replicas",
         }
     }
 
+    /// Returns the value of [`Self::field`] that declares these replicas.
+    pub(crate) fn value_for(self, replicas: u64) -> Value {
+        match self {
+            Self::Report => json!(replicas == 0),
+            Self::Cluster | Self::Scaler => json!((replicas == 0).to_string()),
+            Self::Broker => json!(replicas * BROKER_SIZE),
+            _ => json!(replicas),
+        }
+    }
+
     pub(crate) fn replicas_in(self, object: &Value) -> Option<u64> {
-        match &object["spec"][self.field()] {
+        match field_of(object, self.field()) {
+            value if self.has_operator() && !object.is_null() => {
+                Some(u64::from(*value != self.value_for(0)))
+            }
             Value::Bool(is_suspended) => Some(u64::from(!is_suspended)),
             replicas => replicas.as_u64(),
         }
@@ -112,17 +154,18 @@ impl Component {
 
         match self {
             Self::Cache => spec["strategy"] = json!({"type": "Recreate"}),
-            Self::Database => {
+            Self::Database | Self::Broker => {
                 spec["volumeClaimTemplates"] = json!([{"metadata": {"name": "data"}}])
             }
-            Self::Web | Self::Worker | Self::Report => {}
+            Self::Web | Self::Worker | Self::Report | Self::Cluster => {}
+            Self::Scaler => spec["scaleTargetRef"] = json!({"name": Self::Worker.name()}),
         }
-        match (self, replicas) {
-            (_, None) => {}
-            (Self::Report, Some(replicas)) => spec["suspend"] = json!(replicas == 0),
-            (_, Some(replicas)) => spec["replicas"] = json!(replicas),
+
+        let mut manifest = json!({"metadata": {"name": self.name()}, "spec": spec});
+        if let Some(replicas) = replicas {
+            set_field(&mut manifest, self.field(), &self.value_for(replicas));
         }
-        json!({"metadata": {"name": self.name()}, "spec": spec})
+        manifest
     }
 
     fn template(self, tag: &str) -> Value {
@@ -134,11 +177,11 @@ impl Component {
                 container["ports"] = json!([{"containerPort": PORT}]);
                 container["readinessProbe"] = json!({"httpGet": {"port": PORT}});
             }
-            Self::Cache | Self::Database => {
+            Self::Cache | Self::Database | Self::Cluster | Self::Broker => {
                 container["volumeMounts"] = json!([{"name": "data", "mountPath": "/data"}]);
             }
             Self::Worker => metadata["annotations"] = json!({"SlimFaas/DrainSeconds": "60"}),
-            Self::Report => {}
+            Self::Report | Self::Scaler => {}
         }
 
         let mut spec = json!({"containers": [container], "terminationGracePeriodSeconds": 30});

@@ -1,8 +1,9 @@
-//! The API server with the `controllers` of workloads and the `kubelet`, which react to its changes
-//! after random delays.
+//! The API server with the `controllers` of workloads, the `operators` and the `kubelet`, which
+//! react to its changes after random delays.
 
 mod controllers;
 pub(crate) mod kubelet;
+pub(crate) mod operators;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -110,6 +111,7 @@ impl SimulatedCluster {
 
             let after = self.api.get(key).unwrap_or_default();
             if let Some(component) = workload_of(key)
+                && component.has_pods()
                 && is_stop(component, &before, &after)
             {
                 self.stops.push(MemberStop { component, sent_at });
@@ -151,7 +153,7 @@ impl SimulatedCluster {
         let mut synced = Vec::new();
         while let Some(component) = self.syncs.pop_due(time.now) {
             self.queued.remove(&component);
-            controllers::sync(&mut self.api, component);
+            operators::sync(&mut self.api, component);
             synced.push(component);
         }
 
@@ -172,9 +174,8 @@ impl SimulatedCluster {
 /// Returns the workload to which an object belongs.
 fn workload_of(key: &ObjectKey) -> Option<Component> {
     match key.resource.as_str() {
-        "deployments" | "statefulsets" | "replicasets" | "pods" => {
-            Component::named(key.name.split('-').next()?)
-        }
+        "deployments" | "statefulsets" | "replicasets" | "pods" | "clusters" | "brokers"
+        | "scalers" => Component::named(key.name.split('-').next()?),
         _ => None,
     }
 }

@@ -21,6 +21,7 @@ use tokio::task::JoinSet;
 
 use crate::application::{Component, NAMESPACE, NAMESPACE_LABEL, NODE};
 use crate::cluster::kubelet::ready_status;
+use crate::cluster::operators;
 
 /// The name of the gateways' namespace and StatefulSet.
 const GATEWAYS: &str = "slimfaas";
@@ -131,7 +132,12 @@ pub(crate) async fn restore_workloads(config: Arc<Config>, client: Client) {
     }
 }
 
-pub(crate) fn config() -> Config {
+pub(crate) fn config(has_operators: bool) -> Config {
+    let rows = if has_operators {
+        operators::rows()
+    } else {
+        json!([])
+    };
     let variables = [
         ("SlimFaas__Orchestrator", "Kubernetes"),
         ("SlimFaas__Namespace", GATEWAYS),
@@ -140,6 +146,7 @@ pub(crate) fn config() -> Config {
             &format!("{NAMESPACE_LABEL}=true"),
         ),
         ("SlimFaas__Services__Ports", "20000-20099"),
+        ("SlimFaas__WorkloadKinds", &rows.to_string()),
     ];
     let variables = variables.map(|(name, value)| (name.to_owned(), value.to_owned()));
     env::load(variables).expect("the options are valid").config
@@ -150,7 +157,7 @@ fn options(config: &Config, ordinal: usize) -> KubeOptions {
         namespace: config.namespace.clone(),
         other_namespaces: Vec::new(),
         namespace_label: config.namespace_label.clone(),
-        workload_kinds: Vec::new(),
+        workload_kinds: config.workload_kinds.clone(),
         templates: config.url_templates().expect("the defaults are valid"),
         pod_name: format!("{GATEWAYS}-{ordinal}"),
         peer_port: config.peer.port,

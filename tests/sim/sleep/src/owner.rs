@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use serde_json::{Value, json};
-use slimfaas_api_server_model::{ModelRequest, RequestVerb, managers_of};
+use slimfaas_api_server_model::{ModelRequest, RequestVerb, managers_of, set_field};
 
 use crate::application::{BROKEN, Component, LAST_APPLIED};
 use crate::cluster::{ClusterClient, SimulatedCluster};
@@ -127,24 +127,39 @@ impl DeployTool {
 
 impl ApplicationOwner {
     /// Chooses a tool and an application, and creates its objects.
-    pub(crate) fn install(cluster: &mut SimulatedCluster, time: &mut Timeline) -> Self {
-        use Component::{Cache, Database, Report, Web, Worker};
+    pub(crate) fn install(
+        cluster: &mut SimulatedCluster,
+        has_operators: bool,
+        time: &mut Timeline,
+    ) -> Self {
+        use Component::{Broker, Cache, Cluster, Database, Report, Scaler, Web, Worker};
 
         let tool = DeployTool::choose(time);
-        let backends: &[_] = time.one_of(&[
-            &[Cache][..],
-            &[Cache],
-            &[Database],
-            &[Worker],
-            &[Cache, Worker],
-        ]);
+        let backends: &[_] = if has_operators {
+            time.count("seeds with an operator");
+            time.one_of(&[&[Cluster][..], &[Broker], &[Worker, Scaler]])
+        } else {
+            time.one_of(&[
+                &[Cache][..],
+                &[Cache],
+                &[Database],
+                &[Worker],
+                &[Cache, Worker],
+            ])
+        };
 
         let mut declared = BTreeMap::new();
         for &component in backends.iter().chain(&[Web, Report]) {
             let usual = Some(component.possible_replicas()[0]);
+            let field = match component {
+                // The autoscaler sets these replicas.
+                Worker if has_operators => None,
+                Broker => usual,
+                _ => time.one_of(&[usual, usual, None]),
+            };
             let state = DeclaredState {
                 tag: "v0".to_owned(),
-                field: time.one_of(&[usual, usual, None]),
+                field,
             };
 
             let mut request = tool.request(tool.choose_style(time), component, &state);
@@ -202,7 +217,7 @@ impl ApplicationOwner {
 
         match action {
             // A StatefulSet never replaces a pod that is not ready.
-            BrokenRelease if component != Component::Database => {
+            BrokenRelease if component != Component::Database && !component.has_operator() => {
                 state.tag = format!("v{}{BROKEN}", self.history.len());
             }
             Release | BrokenRelease => state.tag = format!("v{}", self.history.len()),
@@ -319,12 +334,16 @@ impl ApplicationOwner {
         }
     }
 
-    /// `kubectl scale`, or `kubectl patch` for the CronJob.
+    /// `kubectl scale`, or `kubectl patch` for a kind without that subresource.
     fn queue_scale(&mut self, component: Component) {
         let replicas = self.declared[&component].replicas();
         let mut request = ModelRequest::new(RequestVerb::MergePatch, component.key(), Value::Null);
-        if component == Component::Report {
-            request.body = json!({"spec": {"suspend": replicas == 0}});
+        if component == Component::Report || component.has_operator() {
+            set_field(
+                &mut request.body,
+                component.field(),
+                &component.value_for(replicas),
+            );
         } else {
             request.body = json!({"spec": {"replicas": replicas}});
             request.subresource = "scale".to_owned();

@@ -84,7 +84,8 @@ impl SleepWorld {
         cluster.api.now = timestamp();
         gateway::install(&mut cluster.api, gateways);
         application::create_fixed_objects(&mut cluster.api);
-        let owner = ApplicationOwner::install(&mut cluster, &mut time);
+        let has_operators = seed.is_multiple_of(4);
+        let owner = ApplicationOwner::install(&mut cluster, has_operators, &mut time);
 
         let mut starts = PendingEvents::new();
         for ordinal in 0..gateways {
@@ -101,7 +102,7 @@ impl SleepWorld {
             clock_change,
             bug,
             origin,
-            config: Arc::new(gateway::config()),
+            config: Arc::new(gateway::config(has_operators)),
             gateways: RunningGateways::new(),
             links: (0..gateways).map(|_| ApiLink::new(bug)).collect(),
             starts,

@@ -13,12 +13,12 @@ use crate::application::{Component, NAMESPACE, NODE, name_of, tag_of};
 const DESIRED_REPLICAS: &str = "deployment.kubernetes.io/desired-replicas";
 
 /// Takes one step towards the spec of a workload, and updates its status.
-pub(super) fn sync(api: &mut ApiServerModel, component: Component) {
-    let Some(workload) = api.get(&component.key()) else {
+pub(super) fn sync_workload(api: &mut ApiServerModel, component: Component, key: &ObjectKey) {
+    let Some(workload) = api.get(key) else {
         return;
     };
-    if component == Component::Database {
-        sync_stateful_set(api, component, &workload);
+    if key.resource == "statefulsets" {
+        sync_stateful_set(api, component, "StatefulSet", &workload);
     } else {
         sync_deployment(api, component, &workload);
     }
@@ -31,13 +31,13 @@ pub(super) fn sync(api: &mut ApiServerModel, component: Component) {
         "updatedReplicas": count(&pods, |pod| !is_terminating(pod) && tag_of(pod) == tag),
         "readyReplicas": count(&pods, is_ready),
     });
-    if component == Component::Database {
+    if key.resource == "statefulsets" {
         let outdated = pods.iter().map(|pod| tag_of(pod)).find(|own| *own != tag);
         status["replicas"] = json!(pods.len());
         status["currentRevision"] = json!(outdated.unwrap_or(tag));
         status["updateRevision"] = json!(tag);
     }
-    api.merge(&component.key(), &json!({"status": status}));
+    api.merge(key, &json!({"status": status}));
 }
 
 /// Returns the pods or the ReplicaSets of a workload.
@@ -48,12 +48,17 @@ pub(super) fn children(api: &ApiServerModel, resource: &str, of: Component) -> V
 }
 
 /// Changes one pod at a time, as `OrderedReady` does.
-fn sync_stateful_set(api: &mut ApiServerModel, component: Component, set: &Value) {
+pub(super) fn sync_stateful_set(
+    api: &mut ApiServerModel,
+    component: Component,
+    kind: &str,
+    set: &Value,
+) {
     let pods = children(api, "pods", component);
     for ordinal in 0..replicas_of(set) {
-        let name = format!("{}-{ordinal}", component.name());
+        let name = format!("{}-{ordinal}", name_of(set));
         match pods.iter().find(|pod| name_of(pod) == name) {
-            None => return create_pod(api, &name, "StatefulSet", set),
+            None => return create_pod(api, &name, kind, set),
             Some(pod) if !is_ready(pod) => return,
             Some(_) => {}
         }
@@ -215,7 +220,7 @@ fn delete_pod(api: &mut ApiServerModel, pod: &Value) {
     }
 }
 
-fn owned_by(kind: &str, owner: &Value) -> Value {
+pub(super) fn owned_by(kind: &str, owner: &Value) -> Value {
     let uid = &owner["metadata"]["uid"];
     json!([{"kind": kind, "name": name_of(owner), "uid": uid, "controller": true}])
 }

@@ -1,7 +1,7 @@
 //! A wake, and the removal of the group or the gateway, reach exactly what the owner last declared.
 
 use super::{Checked, violated};
-use crate::application::{Component, tag_of};
+use crate::application::{BROKER_SIZE, Component, tag_of};
 use crate::callers::GroupCallers;
 use crate::cluster::SimulatedCluster;
 use crate::cluster::kubelet::is_ready;
@@ -35,9 +35,13 @@ pub(crate) fn check(
 
         let mut pods = cluster.pods(component);
         pods.retain(|pod| is_ready(pod));
+        let expected_pods = match component {
+            Component::Broker => replicas * BROKER_SIZE,
+            _ => replicas,
+        };
         let is_rolled_out =
-            pods.len() as u64 == replicas && pods.iter().all(|pod| tag_of(pod) == state.tag);
-        if component != Component::Report && !is_rolled_out {
+            pods.len() as u64 == expected_pods && pods.iter().all(|pod| tag_of(pod) == state.tag);
+        if component.has_pods() && !is_rolled_out {
             return violated(NAME, format!("{component:?} does not run {}", state.tag));
         }
     }

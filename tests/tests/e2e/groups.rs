@@ -15,6 +15,7 @@ mod commits;
 mod cycles;
 mod databases;
 mod mesh;
+mod operators;
 mod overlaps;
 mod policies;
 mod probes;
@@ -99,6 +100,7 @@ fn sleep_is_a_slow_restart() -> Result<()> {
             self_service::a_developer_wakes_a_group_that_is_off,
         )
         .then_alone(self_service::a_hold_outlasts_the_gateways_and_expires),
+        GroupScenario::new("operator", operators::a_cluster_hibernates_and_wakes),
         GroupScenario::new("helm", releases::helm_works_as_without_sleep),
         GroupScenario::new(
             "kubectl",
@@ -112,7 +114,8 @@ fn sleep_is_a_slow_restart() -> Result<()> {
             ways_out::argo_cd_restores_what_it_drops_or_deletes,
         ),
     ];
-    scenario::run("restarts", &LONG_WAKE_TIMEOUT, &scenarios)
+    let values = [&LONG_WAKE_TIMEOUT[..], &[operators::CHART_VALUE]].concat();
+    scenario::run("restarts", &values, &scenarios)
 }
 
 #[test]

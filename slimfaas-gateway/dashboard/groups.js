@@ -22,8 +22,9 @@ export function groupCards(context, functions) {
 
 function card(context, group) {
 	const { Name, Namespace, Phase, SavedRequests, RelayedConnections } = group;
+	const isPartlyUp = Phase === "Asleep" && group.State === "Awake";
 	const figures = [
-		`${Phase} in ${Namespace}`,
+		`${isPartlyUp ? "Idle" : Phase} in ${Namespace}`,
 		`slept ${number(group.HoursSlept)} of 24 h`,
 		SavedRequests && `saves ${resources(SavedRequests)}`,
 		RelayedConnections && plural(RelayedConnections, "relayed connection"),

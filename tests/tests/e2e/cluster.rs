@@ -243,6 +243,7 @@ fn collection_path(namespace: &str, kind: &str) -> String {
     let kind = kind.trim_end_matches('s').to_lowercase();
     let api = match kind.as_str() {
         "application" => "apis/argoproj.io/v1alpha1",
+        "cluster" => "apis/postgresql.cnpg.io/v1",
         "daemonset" | "deployment" | "statefulset" => "apis/apps/v1",
         "endpointslice" => "apis/discovery.k8s.io/v1",
         "event" => "apis/events.k8s.io/v1",

@@ -371,7 +371,11 @@ fn only_a_person_wakes_a_group_that_is_off() -> Result<()> {
     ensure!(post(&gateway, "/wake-function/web?holdSeconds=60")? == 404);
     ensure!(post(&gateway, "/wake-function/web")? == 204);
     ensure!(post(&gateway, "/async-function/web/hello/you")? == 202);
-    wait_for(&gateway, "why web -ojson", "starts it. 1 request waits.")?;
+    wait_for(
+        &gateway,
+        "why web -ojson",
+        "keeps it awake. 1 request waits.",
+    )?;
 
     run(&gateway, "wake shop")?;
     wait_for(&gateway, "why shop", "Held awake for another")?;

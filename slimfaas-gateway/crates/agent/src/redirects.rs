@@ -363,11 +363,12 @@ impl ObservedServices {
         }
     }
 
-    /// Returns the ports to which the operator of a workload connects. All its slices name the same.
+    /// Returns the ports to which the operator of a workload connects. Its slices name all or none.
     pub(crate) fn operator_ports(&self, workload: &PodOwner) -> &[u16] {
         let of_namespace = self.slices.get(&workload.namespace).into_iter();
         of_namespace
             .flat_map(BTreeMap::values)
+            .filter(|(_, slice)| !slice.operator_ports.is_empty())
             .find(|(_, slice)| slice.function.name == workload.name)
             .map_or(&[], |(_, slice)| &slice.operator_ports)
     }

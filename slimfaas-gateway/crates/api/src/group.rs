@@ -50,7 +50,7 @@ impl GroupOverview {
     /// Returns the phase for people to read, in which a group with running pods is not asleep.
     pub fn displayed_phase(&self) -> GroupPhase {
         match self.phase {
-            GroupPhase::Asleep if self.state != FunctionState::Asleep => GroupPhase::Idle,
+            GroupPhase::Asleep if self.state == FunctionState::Awake => GroupPhase::Idle,
             phase => phase,
         }
     }

@@ -19,9 +19,14 @@ pub enum WorkloadKindError {
     /// The rows are no valid JSON, or have a wrong key or type.
     #[error("{0}; see docs/guides/operators.md")]
     Json(#[from] serde_json::Error),
-    /// The row of this kind breaks a rule.
-    #[error("the row of {kind} {problem}; see docs/guides/operators.md", kind = quoted(.0), problem = .1)]
-    Row(String, RowProblem),
+    /// A row breaks a rule.
+    #[error("the row of {} {problem}; see docs/guides/operators.md", quoted(.kind))]
+    Row {
+        /// The kind that the row names.
+        kind: String,
+        /// The broken rule.
+        problem: RowProblem,
+    },
 }
 
 /// A rule that one row breaks.
@@ -96,7 +101,10 @@ pub fn parse(text: &str) -> Result<Vec<CustomKind>, WorkloadKindError> {
             .iter()
             .any(|old| old.group == new.group && old.plural == new.plural)
         {
-            return Err(WorkloadKindError::Row(new.kind, RowProblem::Repeated));
+            return Err(WorkloadKindError::Row {
+                kind: new.kind,
+                problem: RowProblem::Repeated,
+            });
         }
         kinds.push(new);
     }
@@ -131,7 +139,10 @@ impl WrittenRow {
                 plural: self.resource,
                 operator,
             }),
-            Err(problem) => Err(WorkloadKindError::Row(self.kind, problem)),
+            Err(problem) => Err(WorkloadKindError::Row {
+                kind: self.kind,
+                problem,
+            }),
         }
     }
 

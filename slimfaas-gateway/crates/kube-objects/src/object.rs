@@ -107,6 +107,13 @@ impl PodOwner {
     }
 }
 
+/// Returns `Kind name` for messages. Any tenant can write an owner reference, with any length and
+/// characters.
+pub fn describe_owner(kind: &str, name: &str) -> String {
+    let text = format!("{kind} {name}").replace(char::is_control, "?");
+    text.chars().take(NAME_MAX).collect()
+}
+
 /// Returns whether the suffix of a Job's name is the time for which it was scheduled. OpenKruise's
 /// AdvancedCronJob counts seconds.
 fn is_scheduled_time(suffix: &str) -> bool {

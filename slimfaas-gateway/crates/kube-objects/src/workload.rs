@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{ObjectReference, PodSpec};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use slimfaas_config::annotations;
 use slimfaas_model::failure::StartFailure;
 use slimfaas_model::function::{FunctionId, WorkloadKind};
@@ -31,7 +31,7 @@ use self::uninstall::UninstallMarker;
 use self::writers::Declarations;
 use crate::kinds::{KindInfo, SleepKind};
 use crate::mesh::MeshSettings;
-use crate::object::{NAME_MAX, PodOwner, Uid};
+use crate::object::{NAME_MAX, PodOwner, Uid, describe_owner};
 use crate::pod_spec::{resource_requests, serving, traits};
 use crate::services::ServiceFacts;
 
@@ -167,7 +167,7 @@ impl Workload {
             replicas_requested: replicas,
             replicas_ready: ready_replicas.map_or(0, unsigned),
             lifecycle: WorkloadLifecycle {
-                controller: owner.map(describe_owner),
+                controller: owner.map(|owner| describe_owner(&owner.kind, &owner.name)),
                 gitops: writers::gitops_tool(&metadata),
                 ..WorkloadLifecycle::default()
             },
@@ -298,12 +298,6 @@ fn function_parts(
         image: image.map(Arc::from),
         requests: spec.map(resource_requests::of_template).unwrap_or_default(),
     })
-}
-
-/// Returns the kind and name of the controlling owner. Any tenant can write them.
-fn describe_owner(owner: &OwnerReference) -> String {
-    let text = format!("{} {}", owner.kind, owner.name).replace(char::is_control, "?");
-    text.chars().take(NAME_MAX).collect()
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 //! - The record holds until the object is up again, or its owner declares the sleeping value.
 //! - A GitOps tool declares nothing by one write, so there the record also outlasts the wake.
 
-use slimfaas_kube_objects::kinds::SleepKind;
+use slimfaas_kube_objects::kinds::{SleepKind, StopMethod};
 use slimfaas_kube_objects::object::Uid;
 use slimfaas_kube_objects::workload::Workload;
 use slimfaas_kube_objects::workload::record::{KnownTemplate, ObjectRecord, SleepRecord};
@@ -72,6 +72,13 @@ impl SleepObject {
     pub(crate) fn recorded_sleep(&self) -> Option<SleepRecord> {
         let record = self.record.as_ref()?;
         let sleep = record.sleep?;
+
+        // No gateway writes such a record, whose restore would change a running resource.
+        if let StopMethod::Operator(stop) = self.kind.stop_method()
+            && (sleep.to > 0 || record.former.as_ref() == Some(&stop.value))
+        {
+            return None;
+        }
 
         // A successor inherits only a complete stop.
         let is_successor = *record.uid != *self.uid;

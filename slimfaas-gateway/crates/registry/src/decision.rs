@@ -62,7 +62,7 @@ impl Decision {
         self.replicas > 0
     }
 
-    /// Returns whether new calls are rejected, since an `Off` period stops the function.
+    /// Returns whether an `Off` period stops the function, so that no call may wait for it.
     pub fn is_off(&self) -> bool {
         if self.calendar.mode != WakeMode::Off {
             return false;
@@ -88,10 +88,19 @@ pub enum RequestHold {
     /// No request waits.
     #[default]
     None,
+    /// Queued calls wait, so that those that are running can end before a stop.
+    Queued,
     /// Callers outside of the function's group wait for its other members.
     NonMembers,
     /// All callers wait, for a dependency or for a closing.
     All,
+}
+
+impl RequestHold {
+    /// Returns whether every synchronous call may pass.
+    pub fn admits_calls(self) -> bool {
+        matches!(self, Self::None | Self::Queued)
+    }
 }
 
 /// The state of a group.

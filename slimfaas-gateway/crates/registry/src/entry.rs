@@ -139,7 +139,7 @@ impl Entry {
             replicas_requested: self.report.replicas_requested,
             autoscaler: self.report.autoscaler.clone(),
             pods: self.report.pods.clone(),
-            is_serving: !endpoints.is_empty() && hold == RequestHold::None,
+            is_serving: !endpoints.is_empty() && hold.admits_calls(),
             awaits_scale_down: self.awaits_scale_down(),
             hold,
             workload: self.report.workload.clone(),

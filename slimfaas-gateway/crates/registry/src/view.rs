@@ -319,7 +319,7 @@ pub struct Function {
     pub resources: FunctionResources,
     /// The requests that wait even if there is an endpoint.
     pub hold: RequestHold,
-    /// Any request may be sent: there is an endpoint, and no hold.
+    /// Any call may be sent: there is an endpoint, and no hold for it.
     pub is_serving: bool,
     /// Requests wait only because all pods are cordoned, for a scale-down that keeps some of them.
     pub awaits_scale_down: bool,
@@ -331,6 +331,11 @@ impl Function {
     /// Returns whether the function serves, or does so again after the moment of a scale-down.
     pub fn is_awake(&self) -> bool {
         self.is_serving || self.awaits_scale_down
+    }
+
+    /// Returns whether the queue may deliver to the function.
+    pub fn takes_queued_calls(&self) -> bool {
+        self.is_awake() && self.spec.has_routes && self.hold != RequestHold::Queued
     }
 
     /// Returns the number of replicas that can serve requests, including cordoned ones.

@@ -439,12 +439,8 @@ impl ScaleAgenda {
             decision.reason = Reason::ScheduledOff;
         }
 
-        // The queue, and calls through the gateways, would otherwise keep the replicas busy.
         if decision.is_off() {
-            decision.hold = match decision.group {
-                Some(_) => RequestHold::NonMembers,
-                None => RequestHold::All,
-            };
+            decision.hold = decision.hold.max(hold_while_off(decision));
         }
 
         if decision.reason == Reason::Idle && tracked.sleeps_on_request(input, tick) {
@@ -767,6 +763,16 @@ fn last_request(function: &Function, now: Tick) -> Tick {
         now
     } else {
         usage.calls.last_call
+    }
+}
+
+/// Returns the requests that would keep a function from stopping for an `Off` period.
+fn hold_while_off(decision: &Decision) -> RequestHold {
+    // The work that delays the stop may still call the function or its group.
+    if decision.wants_replicas() || decision.group.is_some() {
+        RequestHold::Queued
+    } else {
+        RequestHold::All
     }
 }
 

@@ -238,7 +238,7 @@ struct Deadlines {
 /// Decides for one function: starts from the replicas that its use calls for, applies each minimum
 /// in turn, and postpones a scale-up that cannot succeed yet.
 pub(crate) fn decide(input: &ScaleInput<'_>) -> Decision {
-    if let Some(target) = target_by_operator(input) {
+    if let Some(target) = target_by_owner(input) {
         let decision = Decision {
             replicas: target.replicas,
             reason: target.reason,
@@ -286,8 +286,8 @@ pub(crate) fn decide(input: &ScaleInput<'_>) -> Decision {
     postpone_until_stopped(input, decision)
 }
 
-/// Returns the replicas of a workload that an operator has taken out of the gateway's hands.
-fn target_by_operator(input: &ScaleInput<'_>) -> Option<Target> {
+/// Returns the replicas of a workload that its owner has taken out of the gateway's hands.
+fn target_by_owner(input: &ScaleInput<'_>) -> Option<Target> {
     let requested = input.replicas_requested;
     if input.workload.is_stopped_by_owner {
         return Some(Target::indefinite(requested, Reason::StoppedByOwner));
@@ -683,6 +683,7 @@ impl ScaleInput<'_> {
             && self.stay_up.is_none()
             && self.replicas_min() == 0
             && self.workload.running_job.is_none()
+            && self.workload.rollout != Rollout::Failed
     }
 
     /// Returns the minimum replicas of a needed function: the larger of `ReplicasAtStart` and
@@ -773,7 +774,9 @@ impl ScaleInput<'_> {
         self.awake_when_never_called = false;
 
         // KEDA may start its own workload, but not the group.
-        if self.autoscaler.is_some_and(Autoscaler::decides_zero) {
+        if self.autoscaler.is_some_and(Autoscaler::decides_zero)
+            || self.workload.has_pausable_autoscaler
+        {
             self.since_start = None;
             self.grace = None;
         }

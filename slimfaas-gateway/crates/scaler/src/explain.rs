@@ -350,9 +350,9 @@ impl ExplainInput<'_> {
             Reason::StartsAfterStop => {
                 let waiting = self.and_waiting();
                 format!(
-                    "Starts once its old pods are gone, since it has the strategy Recreate or a \
-                     claim that is not ReadWriteMany. If one outlasts its grace period, check its \
-                     node and its finalizers.{waiting}"
+                    "Starts once its old pods are gone, since it has an operator, the strategy \
+                     Recreate or a claim that is not ReadWriteMany. If one outlasts its grace \
+                     period, check its node and its finalizers.{waiting}"
                 )
             }
             Reason::Unschedulable => {
@@ -549,6 +549,9 @@ impl ExplainInput<'_> {
             min => format!("Goes back to {}", counted(min, "replica")),
         };
         let left = span(sleeps_in);
+        if decision.calendar.mode == WakeMode::Off {
+            return format!("{cause} {end} in {left}.");
+        }
         format!(
             "{cause} {end} in {left} unless called.{}",
             self.not_frozen()
@@ -834,7 +837,7 @@ pub fn describe_calendar(calendar: CalendarState, now: u64) -> Option<String> {
     match calendar.mode {
         WakeMode::OnDemand => None,
         WakeMode::Off => Some(format!(
-            "Off by its schedule{rest}: calls do not count, but `slimfaas wake` starts it."
+            "Off by its schedule{rest}: only `slimfaas wake` keeps it awake."
         )),
         WakeMode::Awake => Some(format!("Awake by its schedule{rest}.")),
         WakeMode::Held => Some(format!("Held awake{rest}; `slimfaas sleep` ends the hold.")),

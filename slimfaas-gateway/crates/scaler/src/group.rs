@@ -265,11 +265,17 @@ fn describe_start(awaited: Vec<FunctionId>, strongest: Option<MemberMotive>) -> 
 /// Postpones the stop of each member that another one may still need, and describes the group.
 fn order_stop(members: &[GroupMember<'_>], decisions: &mut [Decision]) -> GroupDecision {
     let order = StopOrder::of(running_members(members, decisions));
+    // Only a wake resumes an autoscaler.
+    let can_wake = members
+        .iter()
+        .any(|member| !member.input.workload.is_stopped_by_owner);
 
     let mut awaited = Vec::new();
     for (member, decision) in members.iter().zip(&mut *decisions) {
         let requested = member.input.replicas_requested;
-        decision.pauses_autoscaler = member.input.may_pause_autoscaler();
+        decision.pauses_autoscaler = can_wake
+            && member.input.may_pause_autoscaler()
+            && !order.has_staying_caller(&member.id.name);
         if let Some(earlier) = predecessor(&order, member, decision) {
             decision.replicas = requested;
             decision.reason = Reason::StopsAfter(FunctionId::new(&member.id.namespace, earlier));

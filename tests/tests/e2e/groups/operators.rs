@@ -67,7 +67,7 @@ fn run_client(app: &Application<'_>, action: &str, host: &str) -> Result<String>
 
 fn wait_hibernation(app: &Application<'_>, expected: Option<&str>) -> Result<()> {
     wait(&format!("hibernation is {expected:?}"), TIMEOUT, || {
-        let cluster = app.fixture.get(CLUSTERS, "pg")?;
+        let cluster = app.fixture.get("cluster", "pg")?;
         let found = cluster["metadata"]["annotations"]["cnpg.io/hibernation"].as_str();
         ensure!(found == expected, "{cluster}");
         Ok(Some(()))
@@ -76,7 +76,7 @@ fn wait_hibernation(app: &Application<'_>, expected: Option<&str>) -> Result<()>
 
 /// Creates a pod of the Cluster, and waits until it is ready.
 fn start_instance(app: &Application<'_>, role: &str) -> Result<()> {
-    let cluster = app.fixture.get(CLUSTERS, "pg")?;
+    let cluster = app.fixture.get("cluster", "pg")?;
     let owner = json!({
         "apiVersion": cluster["apiVersion"], "kind": "Cluster", "name": "pg",
         "uid": cluster["metadata"]["uid"], "controller": true,

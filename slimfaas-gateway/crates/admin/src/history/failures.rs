@@ -87,7 +87,7 @@ impl History {
             return Some(broken_start("DependencyStopped", &message));
         }
         if dependency.is_some_and(|dependency| dependency.live.decision().is_off()) {
-            let message = format!("{name} is off by its schedule");
+            let message = format!("{name} is off by its schedule; use `slimfaas wake --for`");
             return Some(broken_start("DependencyStopped", &message));
         }
 

@@ -325,6 +325,9 @@ fn describe_awake(group: &GroupOverview, outlook: &GroupOutlook) -> String {
         return format!("{cause} Sleeps as soon as it is unused, at an operator's request.");
     }
     match outlook.sleeps_in {
+        Some(left) if outlook.calendar.mode == WakeMode::Off => {
+            format!("{cause} Sleeps in {}.", span(left))
+        }
         Some(left) => format!("{cause} Sleeps in {} unless called.", span(left)),
         None => cause,
     }
@@ -342,10 +345,12 @@ fn describe_stopping(group: &GroupOverview, outlook: &GroupOutlook) -> String {
 }
 
 fn describe_asleep(outlook: &GroupOutlook) -> String {
-    let begin = match outlook.asleep_for {
-        _ if !outlook.still_up.is_empty() => "Not in use, and partly stopped.".to_owned(),
-        Some(time) => format!("{}.", asleep_for(time)),
-        None => "Asleep.".to_owned(),
+    let begin = if !outlook.still_up.is_empty() {
+        "Not in use, and partly stopped.".to_owned()
+    } else if let Some(time) = outlook.asleep_for {
+        format!("{}.", asleep_for(time))
+    } else {
+        "Asleep.".to_owned()
     };
     let still_up = match join_names(&outlook.still_up) {
         Some(names) => format!(" Still up: {names}."),

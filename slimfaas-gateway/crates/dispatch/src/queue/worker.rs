@@ -686,9 +686,7 @@ impl QueueWorker {
     ) {
         // Requests stay queued until the function exists and serves.
         let desired = match function {
-            Some(function) if function.is_awake() && function.spec.has_routes => {
-                QueueCapacity::of_function(function)
-            }
+            Some(function) if function.takes_queued_calls() => QueueCapacity::of_function(function),
             _ => QueueCapacity::default(),
         };
 

@@ -151,7 +151,8 @@ pub(super) fn operated_state(
     workload: &Workload,
     parsed: &ParsedFunction,
 ) -> Option<OperatedState> {
-    let is_ready = workload.operator.as_ref()?.is_ready;
+    // CloudNativePG leaves its condition as it is during a hibernation.
+    let is_ready = workload.operator.as_ref()?.is_ready && workload.replicas_requested > 0;
 
     let mut pods_by_service = BTreeMap::new();
     for service in &parsed.services {

@@ -86,6 +86,8 @@ pub(crate) struct ReconcilerFindings {
     pub(crate) failed_rollouts: BTreeMap<Uid, TemplateHash>,
     /// Those of them whose last working version will not be started.
     pub(crate) without_fallback: BTreeSet<Uid>,
+    /// The members whose operator does not act on their stop.
+    pub(crate) stalled_stops: BTreeSet<Uid>,
     /// The name of one unfinished Job, by group.
     pub(crate) running_jobs: BTreeMap<GroupId, Arc<str>>,
     /// The owners of the pods that no gateway can stop, by group.
@@ -128,7 +130,9 @@ pub(super) fn workload_state(
 
     let is_stopping =
         workload.replicas_requested == 0 && pods.of_workload(workload).next().is_some();
-    let would_overlap = is_stopping && excludes_overlap;
+    let awaits_operator =
+        workload.operator.is_some() && !findings.stalled_stops.contains(&workload.uid);
+    let would_overlap = is_stopping && (excludes_overlap || awaits_operator);
     let terminating_until = pods
         .of_workload(workload)
         .filter_map(|pod| pod.facts.terminating_until)

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use slimfaas_kube_objects::object::{JOB, NAME_MAX, PodOwner};
+use slimfaas_kube_objects::object::{JOB, PodOwner, describe_owner};
 
 use super::pods::PodIndex;
 use super::workloads::WorkloadIndex;
@@ -23,7 +23,7 @@ pub(super) fn owners(workloads: &WorkloadIndex, pods: &PodIndex, namespace: &str
         .into_iter()
         .filter(|owner| is_unmanaged(workloads, owner))
         .take(OWNERS_MAX)
-        .map(describe)
+        .map(|owner| describe_owner(&owner.kind, &owner.name))
         .collect()
 }
 
@@ -36,10 +36,4 @@ fn is_unmanaged(workloads: &WorkloadIndex, owner: &PodOwner) -> bool {
     // Of several members with one name, only one is scaled.
     let scaled = workloads.function_workload(&tracked.workload.id);
     tracked.parsed.is_some() && scaled.is_some_and(|scaled| scaled.uid != tracked.workload.uid)
-}
-
-/// Any tenant can write an owner reference, with any length and characters.
-fn describe(owner: &PodOwner) -> String {
-    let text = format!("{} {}", owner.kind, owner.name).replace(char::is_control, "?");
-    text.chars().take(NAME_MAX).collect()
 }

@@ -21,13 +21,14 @@ pub(super) fn decide_goal(target: &Function) -> AutoscalerGoal {
     }
 
     let wants_pause = target.live.decision().pauses_autoscaler;
+    let is_asleep = target.replicas_requested == 0 && !target.workload.is_stopped_by_owner;
     match target.group_phase() {
         // The autoscaler could stop a member for which callers wait.
         None | Some(GroupPhase::Starting) => AutoscalerGoal::Unchanged,
         Some(GroupPhase::Awake) => AutoscalerGoal::Running,
         // Without a HorizontalPodAutoscaler, the owner may have paused it in another way.
         Some(_) if wants_pause && target.autoscaler.is_some() => AutoscalerGoal::Paused,
-        Some(_) if wants_pause || target.replicas_requested == 0 => AutoscalerGoal::Unchanged,
+        Some(_) if wants_pause || is_asleep => AutoscalerGoal::Unchanged,
         Some(_) => AutoscalerGoal::Running,
     }
 }

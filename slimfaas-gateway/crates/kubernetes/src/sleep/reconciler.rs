@@ -3,11 +3,12 @@
 //!
 //! Every gateway observes, and aborts the replacements of drained pods. Only the leader writes
 //! anything else. The decisions are in `record_rules`, `rollout_rules`, `batch`, `grace_period`,
-//! `overlap` and the two trackers.
+//! `overlap` and the trackers.
 
 mod echo_tracker;
 mod queues;
 mod rollout_tracker;
+pub(crate) mod stop_tracker;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -33,6 +34,7 @@ use tokio::time::MissedTickBehavior;
 use self::echo_tracker::EchoTrackers;
 use self::queues::SleepQueues;
 use self::rollout_tracker::{RolloutPods, RolloutTracker};
+use self::stop_tracker::StopTracker;
 use super::autoscalers::{self, AutoscalerGoal};
 use super::batch::{BatchObject, CronJobFacts, CronJobGroup};
 use super::client::{OrphanedRecords, SleepClient};
@@ -70,6 +72,7 @@ struct SleepReconciler {
     cron_jobs: BTreeMap<Uid, CronJobFacts>,
     rollouts: BTreeMap<Uid, RolloutTracker>,
     echoes: EchoTrackers,
+    stops: StopTracker,
     /// The kinds that the gateway watches.
     kinds: Vec<SleepKind>,
     /// The time since which the object of a record is missing, by its kind and name.
@@ -87,6 +90,7 @@ pub(crate) async fn run(kube: Arc<KubeOrchestrator>, mut end: Watch) {
         kinds: watched_kinds(&kube),
         kube,
         echoes: EchoTrackers::default(),
+        stops: StopTracker::default(),
         orphans: BTreeMap::new(),
         running_jobs: BTreeMap::new(),
         cron_jobs: BTreeMap::new(),
@@ -181,6 +185,7 @@ impl SleepReconciler {
         let now = clock::utc().timestamp();
 
         self.follow_rollouts(&kube.index(), now);
+        self.stops.observe(&kube.index(), now);
         self.publish_findings(now);
 
         for function in kube.registry.view().iter() {
@@ -255,9 +260,10 @@ impl SleepReconciler {
         }
     }
 
-    fn collect_findings(&self, index: &Index) -> ReconcilerFindings {
+    fn collect_findings(&self, index: &Index, now: i64) -> ReconcilerFindings {
         let mut findings = ReconcilerFindings {
             unmanaged_owners: index.unmanaged_owners(),
+            stalled_stops: self.stops.stalled(now),
             ..ReconcilerFindings::default()
         };
         for (uid, tracker) in self
@@ -293,7 +299,7 @@ impl SleepReconciler {
             index.workloads.note_ready(uid, tracker.template);
         }
 
-        let findings = self.collect_findings(&index);
+        let findings = self.collect_findings(&index, now);
         if index.findings == findings && succeeded.is_empty() {
             return;
         }

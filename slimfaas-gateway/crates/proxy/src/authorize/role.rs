@@ -65,7 +65,7 @@ impl CallerRole {
     /// Returns whether the caller's requests are forwarded during `hold`.
     pub(crate) fn passes(self, hold: RequestHold) -> bool {
         match hold {
-            RequestHold::None => true,
+            RequestHold::None | RequestHold::Queued => true,
             RequestHold::NonMembers => self.is_inside(),
             RequestHold::All => false,
         }

@@ -87,6 +87,12 @@ impl<'a> StopOrder<'a> {
         Some(earlier.name)
     }
 
+    /// Returns whether another member that stays up calls the member of this name.
+    pub(super) fn has_staying_caller(&self, name: &str) -> bool {
+        let mut callers = self.known.callers.get(name).into_iter().flatten();
+        callers.any(|caller| *caller != name && !self.members[caller].wants_to_stop)
+    }
+
     fn predecessors(&self, member: &RunningMember<'_>) -> impl Iterator<Item = &RunningMember<'a>> {
         self.members
             .values()

@@ -27,11 +27,13 @@ def ask(host):
 
 def poll(host):
     """Connects every second, until the instance is gone."""
-    while True:
+    failures = 0
+    while failures < 3:
         try:
             socket.create_connection((host, STATUS_PORT), timeout=5).close()
+            failures = 0
         except OSError:
-            return
+            failures += 1
         time.sleep(1)
 
 

@@ -44,7 +44,7 @@ enum PeriodError {
     Day(String),
     #[error("found {}; allowed: a date such as \"2027-05-01\", or FIRST/LAST", quoted(.0))]
     Date(String),
-    #[error("found {}; allowed: a time of day from \"0:00\" to \"23:59\"", quoted(.0))]
+    #[error("found {}; allowed: a time of day such as \"21:30\"; midnight is \"0:00\"", quoted(.0))]
     Time(String),
 }
 

@@ -5,7 +5,8 @@ use slimfaas_kube_objects::network_policy::PodLabels;
 use slimfaas_model::plan::{PodData, PodDrain, ScaleToZero};
 
 use super::*;
-use crate::record_rules::SleepObject;
+use crate::record_rules::{Echo, RecordAction, SleepObject};
+use crate::sleep::reconciler::stop_tracker::StopTracker;
 
 /// Reads the resource `db` by a row, after completing both with their names.
 fn resource(mut row: Value, mut object: Value) -> Workload {
@@ -142,5 +143,40 @@ fn a_sibling_an_opt_out_or_data_keeps_an_owned_workload_up() {
 
         index.put_workload(change);
         assert!(stays_up(&index));
+    }
+}
+
+#[test]
+fn a_forged_record_does_not_change_a_running_resource() {
+    let mut object = SleepObject::of_workload(&with_workload(3, &json!({})));
+    let mut sleep = object.sleep_to(1, 0);
+    sleep.from = 2;
+    object.record = Some(object.record_of(DEMO, None, sleep));
+
+    let action = object.decide_restore(DEMO, Echo::RuledOut);
+    assert_eq!(action, Some(RecordAction::Remove));
+}
+
+#[test]
+fn a_wake_waits_for_the_operators_stop_unless_that_stalls() {
+    let mut index = index_with_group();
+    let mut stops = StopTracker::default();
+    index.put_workload(with_pods(&json!({"a.io/sleep": "on"})));
+
+    for (now, stage, expected) in [
+        (0, Stage::Running, true),
+        (100, Stage::Terminating, true),
+        (129, Stage::Running, true),
+        (130, Stage::Running, false),
+    ] {
+        index.put_pod(PodFacts {
+            stage,
+            ..ready_pod("1", "Db/db", "10.0.0.1")
+        });
+        stops.observe(&index, now);
+        index.findings.stalled_stops = stops.stalled(now);
+
+        let state = index.report(&id("db")).unwrap().workload;
+        assert_eq!(state.awaits_stop, expected, "after {now} s");
     }
 }

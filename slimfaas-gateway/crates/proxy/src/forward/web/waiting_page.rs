@@ -96,8 +96,7 @@ pub(crate) fn from_rejection(
         Rejection::ScheduledOff => PageContent {
             state: "off",
             title: "The application is off",
-            text: "Its schedule will turn it on again, and its owner can start it sooner."
-                .to_owned(),
+            text: "It is outside of its scheduled hours. Its owner can start it.".to_owned(),
             reload_secs: FAILED_RELOAD_SECS,
         },
         _ => return Err(rejection),

@@ -502,7 +502,7 @@ fn scheduled_member(entries: Vec<ScheduleEntry>, periods: Vec<Period>) -> Functi
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_off_period_rejects_new_calls_and_lets_queued_ones_end() {
+async fn an_off_period_starts_no_queued_call_and_lets_running_ones_end() {
     let always_off = Period {
         mode: WakeMode::Off,
         days: WeekdaySet::ALL,
@@ -523,6 +523,8 @@ async fn an_off_period_rejects_new_calls_and_lets_queued_ones_end() {
     assert!(running.serves_outside());
 
     let web = running.orchestrator.function("web");
+    assert!(web.takes_queued_calls());
+
     let backlog = QueueCounts {
         pending: 100,
         ..QueueCounts::default()
@@ -534,7 +536,8 @@ async fn an_off_period_rejects_new_calls_and_lets_queued_ones_end() {
     running.set_state("api", WorkloadState::default());
     pass_seconds(1000).await;
     running.check_group(GroupPhase::Awake, &["api", "db", "web"]);
-    assert!(!running.serves_outside());
+    assert!(running.serves_outside());
+    assert!(!running.orchestrator.function("web").takes_queued_calls());
 
     web.live.publish_queue(backlog);
     pass_seconds(6).await;
@@ -587,4 +590,21 @@ async fn a_group_waits_for_the_pause_of_its_autoscalers() {
     *running.orchestrator.autoscaler.lock() = None;
     running.become_ready(&["api", "web"]).await;
     running.check_group(GroupPhase::Asleep, &[]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_group_that_cannot_wake_pauses_no_autoscaler() {
+    let running = woken(&[]).await;
+    for name in ["api", "web"] {
+        let stopped_by_keda = WorkloadState {
+            has_pausable_autoscaler: true,
+            is_stopped_by_owner: true,
+            ..WorkloadState::default()
+        };
+        running.set_state(name, stopped_by_keda);
+    }
+
+    pass_seconds(1000).await;
+    let web = running.orchestrator.function("web");
+    assert!(!web.live.decision().pauses_autoscaler);
 }

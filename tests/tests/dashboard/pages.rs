@@ -52,8 +52,18 @@ const SCREENS: &[Screen] = &[
 ];
 
 #[test]
-fn every_page_fits_every_screen_and_is_accessible() -> Result<()> {
-    let test = "every_page_fits_every_screen_and_is_accessible";
+fn every_light_page_fits_and_is_accessible() -> Result<()> {
+    let screens = SCREENS.iter().filter(|screen| !screen.is_dark);
+    check_all_pages("every_light_page_fits_and_is_accessible", screens)
+}
+
+#[test]
+fn every_dark_page_fits_and_is_accessible() -> Result<()> {
+    let screens = SCREENS.iter().filter(|screen| screen.is_dark);
+    check_all_pages("every_dark_page_fits_and_is_accessible", screens)
+}
+
+fn check_all_pages(test: &str, screens: impl Iterator<Item = &'static Screen>) -> Result<()> {
     let Some(Dashboard {
         mut browser,
         gateway,
@@ -74,7 +84,7 @@ fn every_page_fits_every_screen_and_is_accessible() -> Result<()> {
     http1::post(gateway.address, "/async-function/invoices/status/500", b"")?;
     browser.open(&format!("{url}#/queues"))?;
     browser.see(".queues .bad", "1")?;
-    for screen in SCREENS {
+    for screen in screens {
         browser.set_screen(*screen)?;
         for (page, text) in PAGES {
             // The traffic page shows only recent calls, and a busy machine needs minutes for all

@@ -95,7 +95,7 @@ async fn run_phases(world: &mut SleepWorld) -> Checked {
     eventually(world, WAKE_TIMEOUT, check_removal).await
 }
 
-/// Checks that the group runs exactly during its period and during a hold, whoever calls it.
+/// Checks that the group runs exactly during its period and during a hold, regardless of calls.
 async fn follow_calendar(world: &mut SleepWorld, change: ClockChange) -> Checked {
     world
         .cluster

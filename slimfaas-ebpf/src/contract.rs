@@ -7,6 +7,7 @@
 
 use core::fmt;
 
+use crate::exchange::{ConnectionUse, HttpExchange};
 use crate::record::{flags, record, word};
 
 /// TCP option kind: experimental, shared by all experiments (RFC 6994).
@@ -49,6 +50,8 @@ impl Identity {
     /// First of the 65,536 forms of [`Self::NODE`] in a SYN; see `tag::on_wire`. No workload has
     /// one of them.
     pub const NODE_ON_WIRE: Self = Self(0xFFFF_0000);
+    /// The caller that connections of `kubectl port-forward` are counted for. No tag decodes to it.
+    pub const PORT_FORWARD: Self = Self(u32::MAX);
 }
 
 record! {
@@ -91,6 +94,8 @@ impl IdentityFlags {
     pub const UNTRUSTED: Self = Self(1 << 2);
     /// A workload in a service mesh, whose connections are never redirected.
     pub const MESHED: Self = Self(1 << 3);
+    /// An ingress controller, whose encrypted connections are taken for HTTP.
+    pub const INGRESS: Self = Self(1 << 4);
 }
 
 flags! {
@@ -137,8 +142,6 @@ impl RuleFlags {
     pub const MONITOR: Self = Self(1 << 3);
     /// A caller that is rejected, even if it is allowed or a monitor.
     pub const EXCLUDED: Self = Self(1 << 4);
-    /// A caller whose connections do not keep the function awake.
-    pub const PASSIVE: Self = Self(1 << 5);
 }
 
 /// The result of checking the caller of an accepted connection.
@@ -413,6 +416,13 @@ impl SourceAddress {
     pub const fn from_ipv6([a, b, c, d]: [u32; 4]) -> Self {
         Self { a, b, c, d }
     }
+
+    /// Returns whether the address is `127.0.0.1` or `::1`.
+    #[inline(always)]
+    pub fn is_localhost(self) -> bool {
+        self == Self::from_ipv4(0x7F00_0001_u32.to_be())
+            || self == Self::from_ipv6([0, 0, 0, 1_u32.to_be()])
+    }
 }
 
 record! {
@@ -462,10 +472,9 @@ word! {
 }
 
 impl ConnectionKind {
-    /// A caller bypasses the gateways. The connection keeps the function awake.
+    /// A caller bypasses the gateways. The connection may keep the function awake.
     pub const DIRECT: Self = Self(0);
-    /// A connection of a gateway, the node, a replica or a passive caller. It only prevents
-    /// freezing.
+    /// A connection of a gateway, the node or a replica. It only prevents freezing.
     pub const PASSIVE: Self = Self(1);
     /// A connection for scrapes. It prevents nothing, since collectors never close it.
     pub const SCRAPE: Self = Self(2);
@@ -483,7 +492,26 @@ record! {
         16 => scrapes: u64,
         /// Time at which a direct connection last began or ended, in nanoseconds of
         /// `CLOCK_MONOTONIC`; zero if none has.
-        24 => used_at: u64,
+        24 => changed_at: u64,
+    }
+}
+
+record! {
+    /// The direct connections of one caller to one pod. Those that are neither idle nor silent are
+    /// busy. Times are nanoseconds of `CLOCK_MONOTONIC`, or zero.
+    #[derive(Debug)]
+    pub struct CallerConnections: 40 bytes {
+        /// All open connections.
+        0 => open: u64,
+        /// Open connections that are [`ConnectionUse::IDLE`].
+        8 => idle: u64,
+        /// Open connections that are [`ConnectionUse::SILENT`].
+        16 => silent: u64,
+        /// Time at which a connection last began or ended.
+        24 => changed_at: u64,
+        /// Time of the last use, without the requests that are left to the agent as a
+        /// [`SampledRequest`].
+        32 => used_at: u64,
     }
 }
 
@@ -500,15 +528,111 @@ record! {
     }
 }
 
+word! {
+    /// The part of a socket in its pod's [`Connections`].
+    pub struct SocketRole;
+}
+
+impl SocketRole {
+    /// The socket listens, or has not been examined yet.
+    pub const UNKNOWN: Self = Self(0);
+    /// The connection has been counted since its handshake.
+    pub const ACCEPTED: Self = Self(1);
+    /// The connection is older than the count, and has been added to it. Its changes of state are
+    /// not reported, so only its packets show its end.
+    pub const ADOPTED: Self = Self(2);
+    /// The connection is outbound, or has ended.
+    pub const UNCOUNTED: Self = Self(3);
+
+    /// Returns whether the socket is part of [`Connections`].
+    #[inline(always)]
+    pub fn is_counted(self) -> bool {
+        self == Self::ACCEPTED || self == Self::ADOPTED
+    }
+}
+
 record! {
-    /// The value in the socket storage of counted pods. Accepted sockets inherit it from their
-    /// listener.
+    /// The value in the socket storage of counted pods, and in the map of handshakes. Accepted
+    /// sockets inherit it from their listener. Times are nanoseconds of `CLOCK_MONOTONIC`.
     #[derive(Debug)]
-    pub struct CountedSocket: 24 bytes {
-        /// The pod; for an open connection also its caller and kind.
+    pub struct CountedSocket: 88 bytes {
+        /// The pod; for a connection also its caller and kind.
         0 => origin: ConnectionOrigin,
-        /// Not zero while the socket is part of [`Connections`].
-        16 => is_open: u64,
+        /// Address of the caller.
+        16 => source: SourceAddress,
+        /// Whether and how the socket is counted.
+        32 => role: SocketRole,
+        /// The part of [`CallerConnections`] that includes the connection.
+        36 => counted_as: ConnectionUse,
+        /// Progress of the current request.
+        40 => exchange: HttpExchange,
+        /// [`SampledRequest::began_at`] of that request; zero if it was not sampled.
+        64 => sampled_at: u64,
+        /// Time until which no request is sampled, because the caller's slots were taken.
+        72 => samples_paused_until: u64,
+        /// [`RequestSlot::number`] of the sample.
+        80 => slot: u32,
+        /// Sequence number of the next byte of the response, which exposes retransmissions.
+        84 => next_sent: u32,
+    }
+}
+
+record! {
+    /// Key of the map of sampled requests.
+    #[derive(Debug, PartialOrd, Ord)]
+    pub struct RequestSlot: 16 bytes {
+        /// Inode number of the pod's cgroup v2 directory.
+        0 => pod: u64,
+        /// Workload of the caller; `NONE` without a valid tag.
+        8 => caller: Identity,
+        /// A number below [`SAMPLES_PER_CALLER`].
+        12 => number: u32,
+    }
+}
+
+record! {
+    /// A GET or HEAD request that may come from a monitor. The agent decides whether it is use.
+    /// Times are nanoseconds of `CLOCK_MONOTONIC`.
+    #[derive(Debug)]
+    pub struct SampledRequest: 40 bytes {
+        /// Address of the caller.
+        0 => source: SourceAddress,
+        /// Time of its first packet.
+        16 => began_at: u64,
+        /// Time at which it was answered or its connection ended; zero before that.
+        24 => ended_at: u64,
+        /// Zero while its handshake is incomplete, so that no [`CallerConnections`] include it.
+        32 => is_counted: u32,
+        /// Number of sampled bytes.
+        36 => len: u32,
+    }
+}
+
+record! {
+    /// A process that a runtime has added to a running container: `kubectl exec`, a probe or a hook.
+    #[derive(Debug)]
+    pub struct ExecCommand: 16 bytes {
+        /// Inode number of the container's cgroup v2 directory.
+        0 => container: u64,
+        /// Time of its start, in nanoseconds of `CLOCK_MONOTONIC`.
+        8 => started_at: u64,
+    }
+}
+
+record! {
+    /// Offsets in the running kernel's structures, in bytes.
+    #[derive(Debug)]
+    pub struct TaskLayout: 20 bytes {
+        /// `task_struct.real_parent`.
+        0 => parent: u32,
+        /// `task_struct.cgroups`.
+        4 => cgroups: u32,
+        /// `task_struct.nsproxy`.
+        8 => namespaces: u32,
+        /// `nsproxy.pid_ns_for_children`.
+        12 => pid_namespace: u32,
+        /// `pid_namespace.child_reaper`.
+        16 => init: u32,
     }
 }
 
@@ -570,7 +694,7 @@ impl Counter {
 
 /// The version of the pinned maps' layout. An agent reuses the maps of an earlier one only if they
 /// have the same version.
-pub const MAPS_VERSION: u32 = 2;
+pub const MAPS_VERSION: u32 = 3;
 
 /// The names of the programs in the object file.
 pub mod program_names {
@@ -586,6 +710,14 @@ pub mod program_names {
     pub const GUARD: &str = "guard_ingress";
     /// Counts packets to pods that may be frozen.
     pub const ARRIVALS: &str = "count_arrivals";
+    /// Follows what clients send to counted pods.
+    pub const REQUESTS: &str = "track_requests";
+    /// Follows what those pods answer.
+    pub const RESPONSES: &str = "track_responses";
+    /// Records the commands that a runtime executes in running containers.
+    pub const COMMAND_START: &str = "command_started";
+    /// Removes those that have ended.
+    pub const COMMAND_END: &str = "command_ended";
 }
 
 /// The names of the maps in the object file.
@@ -624,17 +756,26 @@ pub mod map_names {
     pub const FROZEN: &str = "FROZEN";
     /// A ring buffer of inode numbers: cgroups of frozen pods with an arrival.
     pub const THAWS: &str = "THAWS";
-    /// Inode number of a function's pod to [`super::Connections`]. Pods without an entry are not
+    /// Inode number of a pod's cgroup to [`super::Connections`]. Pods without an entry are not
     /// counted.
     pub const CONNECTIONS: &str = "CONNECTIONS";
-    /// [`super::ConnectionOrigin`] of an identified caller to its direct [`super::Connections`].
+    /// [`super::ConnectionOrigin`] of an identified caller to its [`super::CallerConnections`].
     /// The agent removes the entries, since an eviction would hit the idle pools of members first.
     pub const CALLER_COUNTS: &str = "CALLER_COUNTS";
-    /// [`super::ConnectionKey`] without ports to the direct [`super::Connections`] of unidentified
+    /// [`super::ConnectionKey`] without ports to the [`super::CallerConnections`] of unidentified
     /// callers; evicts the least recently used entry.
     pub const SOURCES: &str = "SOURCES";
     /// [`super::CountedSocket`] of a socket.
     pub const COUNTED: &str = "COUNTED";
+    /// [`super::RequestSlot`] to a [`super::SampledRequest`], which is followed by
+    /// [`super::REQUEST_HEAD_BYTES`] for the start of the request. The agent removes the entries.
+    pub const SAMPLES: &str = "SAMPLES";
+    /// The set of pods whose requests are sampled, by the inode number of their cgroup.
+    pub const SAMPLED_PODS: &str = "SAMPLED_PODS";
+    /// Process ID (`u32`) to [`super::ExecCommand`].
+    pub const COMMANDS: &str = "COMMANDS";
+    /// One [`super::TaskLayout`].
+    pub const TASK_LAYOUT: &str = "TASK_LAYOUT";
     /// [`super::Destination`] to [`super::RedirectEntry`].
     pub const REDIRECTS: &str = "REDIRECTS";
     /// [`super::Identity`] of a local pod to the [`super::NameDigest`] of its group.
@@ -674,6 +815,14 @@ pub const HANDSHAKES_MAX: u32 = 16_384;
 pub const CALLERS_MAX: u32 = 16_384;
 /// Maximum number of tracked pairs of a pod and the address of an unidentified caller.
 pub const SOURCES_MAX: u32 = 8192;
+/// Maximum number of sampled requests. Further requests count as use.
+pub const SAMPLES_MAX: u32 = 1024;
+/// Maximum number of sampled requests of one caller to one pod.
+pub const SAMPLES_PER_CALLER: u32 = 8;
+/// Bytes of a request that are sampled: enough for a scrape with a ServiceAccount's token.
+pub const REQUEST_HEAD_BYTES: usize = 2048;
+/// Maximum number of commands that run in the containers of a node.
+pub const COMMANDS_MAX: u32 = 4096;
 /// Maximum number of redirected destinations.
 pub const REDIRECTS_MAX: u32 = 32_768;
 /// Bytes of the ring buffer: a page, which has room for a hundred pods. The agent also looks at the

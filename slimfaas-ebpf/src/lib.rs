@@ -9,6 +9,7 @@
 #![deny(missing_docs)]
 
 pub mod contract;
+pub mod exchange;
 #[cfg(not(target_arch = "bpf"))]
 pub mod identity;
 pub mod policy;

@@ -10,6 +10,7 @@ use crate::contract::{
 };
 use crate::tag::TagCheck;
 
+const TCP_FIN: u8 = 0x01;
 const TCP_SYN: u8 = 0x02;
 const TCP_RST: u8 = 0x04;
 const TCP_ACK: u8 = 0x10;
@@ -18,6 +19,18 @@ const TCP_ACK: u8 = 0x10;
 #[inline(always)]
 pub const fn opens_connection(tcp_flags: u8) -> bool {
     tcp_flags & (TCP_SYN | TCP_ACK | TCP_RST) == TCP_SYN
+}
+
+/// Whether a segment with these TCP flags aborts a connection.
+#[inline(always)]
+pub const fn resets_connection(tcp_flags: u8) -> bool {
+    tcp_flags & TCP_RST != 0
+}
+
+/// Whether the sender of a segment with these TCP flags has no more data.
+#[inline(always)]
+pub const fn ends_data(tcp_flags: u8) -> bool {
+    tcp_flags & (TCP_FIN | TCP_RST) != 0
 }
 
 /// Classification of a packet to a pod, which decides whether the pod may be frozen.
@@ -92,16 +105,11 @@ pub fn kind_of_connection(
     function: Identity,
     port: PortFlags,
 ) -> ConnectionKind {
-    // A monitor may also scrape the port that serves calls, without the pod saying so.
-    let passive = RuleFlags::GATEWAY
-        .with(RuleFlags::MONITOR)
-        .with(RuleFlags::PASSIVE);
-
     if sender.may_probe() {
         ConnectionKind::PASSIVE
     } else if arrival_of_connection(sender, port) == Arrival::Visit {
         ConnectionKind::SCRAPE
-    } else if sender.rules.intersects(passive) || sender.check == TagCheck::Valid(function) {
+    } else if sender.rules.has(RuleFlags::GATEWAY) || sender.check == TagCheck::Valid(function) {
         ConnectionKind::PASSIVE
     } else {
         ConnectionKind::DIRECT

@@ -115,10 +115,10 @@ macro_rules! flags {
                 self.0 & flags.0 == flags.0
             }
 
-            /// Returns whether any of `flags` is set.
+            /// Returns these flags without `flags`.
             #[inline(always)]
-            pub const fn intersects(self, flags: Self) -> bool {
-                self.0 & flags.0 != 0
+            pub const fn without(self, flags: Self) -> Self {
+                Self(self.0 & !flags.0)
             }
 
             /// Returns the union with `flags`.

@@ -51,6 +51,64 @@ impl Segment {
     }
 }
 
+/// The place of a segment's data in its packet and in its connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SegmentData {
+    /// Both ports, as they are in the header.
+    pub ports: u32,
+    /// Sequence number of the first byte.
+    pub sequence: u32,
+    /// Sequence number of the next byte that the sender expects.
+    pub acknowledged: u32,
+    /// TCP control bits, such as FIN and RST.
+    pub flags: u8,
+    /// Offset of the first byte in the packet.
+    pub at: u32,
+    /// Number of bytes.
+    pub len: u32,
+}
+
+impl SegmentData {
+    /// Decodes the first four words of a TCP header at the offset `at` of a packet.
+    #[inline(always)]
+    pub fn new(header: [u32; 4], at: u32, packet_len: u32) -> Self {
+        let [ports, sequence, acknowledged, control] = header;
+        let [data_offset, flags, ..] = control.to_ne_bytes();
+        let at = at + u32::from(data_offset >> 4) * 4;
+        Self {
+            ports,
+            sequence: u32::from_be(sequence),
+            acknowledged: u32::from_be(acknowledged),
+            flags,
+            at,
+            len: packet_len.saturating_sub(at),
+        }
+    }
+
+    /// Returns the sequence number that follows the data.
+    #[inline(always)]
+    pub const fn end(self) -> u32 {
+        self.sequence.wrapping_add(self.len)
+    }
+
+    /// Returns the part from the sequence number `next` on, or `None` if all data is older.
+    #[inline(always)]
+    pub fn since(self, next: u32) -> Option<Self> {
+        let repeated = next.wrapping_sub(self.sequence).cast_signed();
+        let repeated = repeated.max(0).cast_unsigned();
+        if repeated >= self.len {
+            return None;
+        }
+
+        Some(Self {
+            sequence: self.sequence.wrapping_add(repeated),
+            at: self.at + repeated,
+            len: self.len - repeated,
+            ..self
+        })
+    }
+}
+
 /// Reads the TCP header of an IP packet. `byte` and `word` read at an offset from the start of the
 /// packet, words in the host's order, and return `None` past its end.
 ///
@@ -60,14 +118,7 @@ pub fn read_segment(
     byte: impl Fn(u32) -> Option<u8>,
     word: impl Fn(u32) -> Option<u32>,
 ) -> Option<Segment> {
-    // Both IP headers begin with the version, in four bits.
-    let ip_version = byte(0)? >> 4;
-    let at = match ip_version {
-        4 => tcp_after_ipv4(&byte)?,
-        6 => tcp_after_ipv6(&byte)?,
-        _ => return None,
-    };
-
+    let at = find_tcp_header(&byte)?;
     let sequence = word(at + TCP_SEQUENCE_AT)?;
     // The upper four bits count words of four bytes.
     let header_len = u32::from(byte(at + TCP_DATA_OFFSET_AT)? >> 4) * 4;
@@ -84,9 +135,21 @@ pub fn read_segment(
     })
 }
 
+/// Returns the offset of the TCP header; see [`read_segment`].
 #[inline(always)]
-fn tcp_after_ipv4(byte: &impl Fn(u32) -> Option<u8>) -> Option<u32> {
-    let header_len = u32::from(byte(0)? & 0x0F) * 4;
+pub fn find_tcp_header(byte: &impl Fn(u32) -> Option<u8>) -> Option<u32> {
+    // Both IP headers begin with the version, in four bits.
+    let first = byte(0)?;
+    match first >> 4 {
+        4 => tcp_after_ipv4(first, byte),
+        6 => tcp_after_ipv6(byte),
+        _ => None,
+    }
+}
+
+#[inline(always)]
+fn tcp_after_ipv4(first: u8, byte: &impl Fn(u32) -> Option<u8>) -> Option<u32> {
+    let header_len = u32::from(first & 0x0F) * 4;
     if header_len < IPV4_HEADER || byte(IPV4_PROTOCOL_AT)? != TCP {
         return None;
     }

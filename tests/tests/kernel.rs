@@ -24,4 +24,5 @@ mod kernel {
     mod paging;
     mod plugins;
     mod tags;
+    mod usage;
 }

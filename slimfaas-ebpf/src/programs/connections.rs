@@ -1,5 +1,4 @@
-//! Counts the open inbound connections of functions' pods, for scaling and freezing. Packets cost
-//! nothing.
+//! Counts the open inbound connections of functions' pods, for scaling and freezing.
 //!
 //! Only the guard can find a socket's pod and read a SYN's tag, and only `sock_ops` sees
 //! connections open and close. So the guard notes the pod with the listener, from which accepted
@@ -10,12 +9,13 @@ use core::arch::asm;
 use aya_ebpf::bindings::{BPF_NOEXIST, bpf_sock};
 use aya_ebpf::helpers::generated::bpf_sk_fullsock;
 use slimfaas_ebpf::contract::{
-    ConnectionKey, ConnectionKind, ConnectionOrigin, Connections, Identity, PortFlags,
-    SourceAddress,
+    CallerConnections, ConnectionKey, ConnectionKind, ConnectionOrigin, CountedSocket, Identity,
+    PortFlags, SocketRole, SourceAddress,
 };
+use slimfaas_ebpf::exchange::ConnectionUse;
 use slimfaas_ebpf::policy::{self, SynSender};
 
-use super::maps;
+use super::{maps, samples};
 
 /// Marks a listener of a counted pod, and returns whether the pod is counted.
 #[inline(always)]
@@ -39,78 +39,147 @@ pub(super) fn mark_listener(listener: *mut bpf_sock, pod: u64) -> bool {
 #[inline(always)]
 pub(super) fn begin_handshake(connection: &ConnectionKey, sender: &SynSender<'_>, port: PortFlags) {
     let pod = connection.pod;
-    let (Some(counts), Some(guard)) = (maps::CONNECTIONS.get_ptr_mut(pod), maps::guard(pod)) else {
+    let (Some(_), Some(guard)) = (maps::CONNECTIONS.get_ptr(pod), maps::guard(pod)) else {
         return;
     };
 
     let kind = policy::kind_of_connection(sender, guard.function, port);
     let caller = sender.check.verified_identity();
+    let state = CountedSocket {
+        origin: ConnectionOrigin { pod, caller, kind },
+        source: connection.source,
+        ..CountedSocket::default()
+    };
     // If the entry is lost, the connection counts as direct.
-    let _ = maps::HANDSHAKES.insert(connection, ConnectionOrigin { pod, caller, kind }, 0);
-
-    if kind == ConnectionKind::DIRECT {
-        // SAFETY: map elements stay writable while the program runs.
-        unsafe { (*counts).used_at = maps::now() };
-    }
+    let _ = maps::HANDSHAKES.insert(connection, state, 0);
 }
 
 /// Counts an accepted connection. Returns whether [`closed`] must be called for it.
 #[inline(always)]
-pub(super) fn opened(socket: *mut bpf_sock, source: SourceAddress, ports: u64) -> bool {
-    let Some(socket_state) = maps::counted_socket(socket) else {
+pub(super) fn opened(
+    socket: *mut bpf_sock,
+    source: SourceAddress,
+    destination: SourceAddress,
+    ports: u64,
+) -> bool {
+    let Some(state) = maps::counted_socket(socket) else {
         return false;
     };
     // SAFETY: the storage lives as long as the socket, which is locked.
-    let socket_state = unsafe { &mut *socket_state };
+    let state = unsafe { &mut *state };
     // During an upgrade, the programs of two agents see the connection.
-    if socket_state.is_open != 0 {
+    if state.role != SocketRole::UNKNOWN {
         return false;
     }
 
-    let connection = ConnectionKey {
-        pod: socket_state.origin.pod,
-        source,
-        ports,
-    };
+    let pod = state.origin.pod;
     // The guard has recorded the caller when it saw the SYN.
     // SAFETY: the value is read once.
-    if let Some(&ConnectionOrigin { caller, kind, .. }) =
-        unsafe { maps::HANDSHAKES.get(connection) }
-    {
-        socket_state.origin.caller = caller;
-        socket_state.origin.kind = kind;
+    if let Some(handshake) = unsafe { maps::HANDSHAKES.get(ConnectionKey { pod, source, ports }) } {
+        *state = *handshake;
     }
-    socket_state.is_open = 1;
+    state.source = source;
 
-    let origin = socket_state.origin;
-    // Direct connections are also counted per caller, which needs an entry.
-    if origin.kind == ConnectionKind::DIRECT && caller_counts(origin, source).is_none() {
-        add_caller(origin, source);
+    // The container runtime enters the pod's network namespace, whereas probes use its address.
+    if state.origin.caller == Identity::NODE && destination.is_localhost() {
+        state.origin.caller = Identity::PORT_FORWARD;
+        state.origin.kind = ConnectionKind::DIRECT;
     }
-    count(origin, source, 1);
+
+    begin_counting(state, SocketRole::ACCEPTED);
+    samples::mark_counted(state);
     true
+}
+
+/// Adds a connection to the counts of its pod and its caller.
+#[inline(always)]
+pub(super) fn begin_counting(state: &mut CountedSocket, role: SocketRole) {
+    if state.origin.kind == ConnectionKind::DIRECT && caller_counts(state).is_none() {
+        add_caller(state);
+    }
+
+    state.role = role;
+    state.counted_as = state.exchange.connection_use();
+    count(state, 1);
+}
+
+/// Removes a connection from those counts.
+#[inline(always)]
+pub(super) fn end_counting(state: &mut CountedSocket) {
+    state.role = SocketRole::UNCOUNTED;
+    count(state, -1);
+}
+
+/// Stops counting a connection, however it has ended.
+#[inline(always)]
+pub(super) fn closed(socket: *mut bpf_sock, has_data: bool) {
+    let Some(state) = maps::counted_socket(socket) else {
+        return;
+    };
+    // SAFETY: the storage lives as long as the socket, which is locked.
+    let state = unsafe { &mut *state };
+    if !state.role.is_counted() {
+        return;
+    }
+
+    end_counting(state);
+    // This includes data that `exchanges` has not followed.
+    let was_busy = has_data && state.counted_as != ConnectionUse::IDLE;
+    if was_busy && state.origin.kind == ConnectionKind::DIRECT {
+        end_use(state);
+    }
+}
+
+/// Records that a direct connection was in use until now, unless the agent decides about that.
+#[inline(always)]
+pub(super) fn end_use(state: &mut CountedSocket) {
+    if !samples::mark_ended(state)
+        && let Some(caller) = caller_counts(state)
+    {
+        // SAFETY: map elements stay writable while the program runs.
+        unsafe { (*caller).used_at = maps::now() };
+    }
+}
+
+/// Updates the counts of a direct connection's caller after a step of its exchange.
+///
+/// Incoming packets are seen without the socket's lock. They make a connection of HTTP/1 busy and
+/// never idle, so a race can only keep a pod awake.
+#[inline(always)]
+pub(super) fn update_use(state: &mut CountedSocket) {
+    let before = state.counted_as;
+    let after = state.exchange.connection_use();
+    if before == after || !state.role.is_counted() {
+        return;
+    }
+
+    state.counted_as = after;
+    if let Some(caller) = caller_counts(state) {
+        count_use(caller, after, 1);
+        count_use(caller, before, -1);
+    }
 }
 
 /// Returns the counts of one caller. An unidentified one is counted by its address, which the agent
 /// may later find to be that of a member of the pod's group.
 #[inline(always)]
-fn caller_counts(origin: ConnectionOrigin, source: SourceAddress) -> Option<*mut Connections> {
-    if origin.caller == Identity::NONE {
-        maps::SOURCES.get_ptr_mut(ConnectionKey::without_ports(origin.pod, source))
+fn caller_counts(state: &CountedSocket) -> Option<*mut CallerConnections> {
+    if state.origin.caller == Identity::NONE {
+        maps::SOURCES.get_ptr_mut(ConnectionKey::without_ports(state.origin.pod, state.source))
     } else {
-        maps::CALLER_COUNTS.get_ptr_mut(origin)
+        maps::CALLER_COUNTS.get_ptr_mut(state.origin)
     }
 }
 
 #[inline(always)]
-fn add_caller(origin: ConnectionOrigin, source: SourceAddress) {
-    let counts = Connections::default();
+fn add_caller(state: &CountedSocket) {
+    let counts = CallerConnections::default();
     // Fails if another CPU has just added the entry, or the map is full.
-    let _ = if origin.caller == Identity::NONE {
-        let key = ConnectionKey::without_ports(origin.pod, source);
+    let _ = if state.origin.caller == Identity::NONE {
+        let key = ConnectionKey::without_ports(state.origin.pod, state.source);
         maps::SOURCES.insert(key, counts, BPF_NOEXIST.into())
     } else {
-        maps::CALLER_COUNTS.insert(origin, counts, BPF_NOEXIST.into())
+        maps::CALLER_COUNTS.insert(state.origin, counts, BPF_NOEXIST.into())
     };
 }
 
@@ -129,40 +198,39 @@ pub(super) fn is_scrape(socket: *mut bpf_sock) -> bool {
     })
 }
 
-/// Stops counting a connection, however it has ended.
 #[inline(always)]
-pub(super) fn closed(socket: *mut bpf_sock, source: SourceAddress) {
-    let Some(stored) = maps::counted_socket(socket) else {
-        return;
-    };
-    // SAFETY: the storage lives as long as the socket, which is locked.
-    let stored = unsafe { &mut *stored };
-    if stored.is_open != 0 {
-        stored.is_open = 0;
-        count(stored.origin, source, -1);
-    }
-}
-
-#[inline(always)]
-fn count(origin: ConnectionOrigin, source: SourceAddress, change: i64) {
-    let Some(counts) = maps::CONNECTIONS.get_ptr_mut(origin.pod) else {
+fn count(state: &CountedSocket, change: i64) {
+    let Some(counts) = maps::CONNECTIONS.get_ptr_mut(state.origin.pod) else {
         return;
     };
 
     // SAFETY: map elements stay writable while the program runs, and their fields are aligned.
     unsafe {
-        match origin.kind {
+        match state.origin.kind {
             ConnectionKind::PASSIVE => add(&raw mut (*counts).passive, change),
             ConnectionKind::SCRAPE => add(&raw mut (*counts).scrapes, change),
             _ => {
                 let now = maps::now();
-                (*counts).used_at = now;
+                (*counts).changed_at = now;
                 add(&raw mut (*counts).direct, change);
-                if let Some(caller) = caller_counts(origin, source) {
-                    (*caller).used_at = now;
-                    add(&raw mut (*caller).direct, change);
+                if let Some(caller) = caller_counts(state) {
+                    (*caller).changed_at = now;
+                    add(&raw mut (*caller).open, change);
+                    count_use(caller, state.counted_as, change);
                 }
             }
+        }
+    }
+}
+
+#[inline(always)]
+fn count_use(caller: *mut CallerConnections, counted_as: ConnectionUse, change: i64) {
+    // SAFETY: map elements stay writable while the program runs, and their fields are aligned.
+    unsafe {
+        match counted_as {
+            ConnectionUse::IDLE => add(&raw mut (*caller).idle, change),
+            ConnectionUse::SILENT => add(&raw mut (*caller).silent, change),
+            _ => {}
         }
     }
 }

@@ -170,7 +170,7 @@ pub(super) fn connection(
 }
 
 #[inline(always)]
-fn load<const N: usize>(packet: *mut __sk_buff, at: u32) -> Option<[u8; N]> {
+pub(super) fn load<const N: usize>(packet: *mut __sk_buff, at: u32) -> Option<[u8; N]> {
     let mut bytes = [0; N];
     // SAFETY: the context pointer is valid, and the buffer has the given length.
     let result =
@@ -202,6 +202,16 @@ fn forget(scratch: *mut u64, number: usize) -> usize {
         ptr::write_volatile(scratch, number as u64);
         ptr::read_volatile(scratch) as usize
     }
+}
+
+/// Limits a length that is not zero to `MAX`, a power of two, in a form whose bounds all verifiers
+/// recognize.
+#[inline(always)]
+pub(super) fn bounded_len<const MAX: usize>(len: u32) -> u32 {
+    let last = (len as usize).min(MAX).wrapping_sub(1);
+    // SAFETY: a local value. The volatile read keeps the compiler from simplifying the expression.
+    let last = unsafe { ptr::read_volatile(&raw const last) };
+    (last & (MAX - 1)) as u32 + 1
 }
 
 /// Checks the tag, and returns the result of [`tag::is_translated`] too.
@@ -263,7 +273,7 @@ fn plainly_some(len: u32) -> u32 {
 }
 
 #[inline(always)]
-fn source_address(packet: *mut __sk_buff) -> Option<SourceAddress> {
+pub(super) fn source_address(packet: *mut __sk_buff) -> Option<SourceAddress> {
     let [first] = load::<1>(packet, 0)?;
     if first >> 4 == 6 {
         let word = |at| load::<4>(packet, at).map(u32::from_ne_bytes);

@@ -7,12 +7,15 @@
 
 mod arrivals;
 mod cgroup;
+mod commands;
 mod connect;
 mod connections;
+mod exchanges;
 mod getsockopt;
 mod guard;
 mod log;
 mod maps;
+mod samples;
 mod sock_ops;
 
 /// The kernel provides some helpers only to programs with a GPL-compatible licence.

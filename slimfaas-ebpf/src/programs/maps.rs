@@ -12,12 +12,13 @@ use aya_ebpf::btf_maps::{
 use aya_ebpf::helpers::generated::{bpf_ktime_get_ns, bpf_sk_storage_get};
 use aya_ebpf::macros::btf_map;
 use slimfaas_ebpf::contract::{
-    ADMITTED_MAX, Arrivals, CALLERS_MAX, CGROUPS_MAX, ConnectionKey, ConnectionOrigin, Connections,
-    CountedSocket, Counter, DENIALS_MAX, DenialEntry, DenialKey, Destination, FORGERS_MAX,
-    FREEZABLE_MAX, GUARDS_MAX, GuardEntry, HANDSHAKES_MAX, Identity, IdentityEntry, KNOWN_MAX,
-    KernelSetting, NameDigest, OPTIONS_ROOM, PORTS_PER_POD, PortFlags, PortKey, REDIRECTS_MAX,
-    RULES_PER_POD, RedirectEntry, RuleFlags, RuleKey, SOURCES_MAX, SocketTag, SourceAddress,
-    THAWS_BYTES, TagKeys, VISITS_MAX,
+    ADMITTED_MAX, Arrivals, CALLERS_MAX, CGROUPS_MAX, COMMANDS_MAX, CallerConnections,
+    ConnectionKey, ConnectionOrigin, Connections, CountedSocket, Counter, DENIALS_MAX, DenialEntry,
+    DenialKey, Destination, ExecCommand, FORGERS_MAX, FREEZABLE_MAX, GUARDS_MAX, GuardEntry,
+    HANDSHAKES_MAX, Identity, IdentityEntry, KNOWN_MAX, KernelSetting, NameDigest, OPTIONS_ROOM,
+    PORTS_PER_POD, PortFlags, PortKey, REDIRECTS_MAX, REQUEST_HEAD_BYTES, RULES_PER_POD,
+    RedirectEntry, RequestSlot, RuleFlags, RuleKey, SAMPLES_MAX, SOURCES_MAX, SampledRequest,
+    SocketTag, SourceAddress, THAWS_BYTES, TagKeys, TaskLayout, VISITS_MAX,
 };
 use slimfaas_ebpf::policy::{self, GuardOutcome};
 use slimfaas_ebpf::tag::TagCheck;
@@ -75,19 +76,31 @@ pub(crate) static CONNECTIONS: HashMap<u64, Connections, { GUARDS_MAX as usize }
 #[btf_map]
 pub(crate) static CALLER_COUNTS: HashMap<
     ConnectionOrigin,
-    Connections,
+    CallerConnections,
     { CALLERS_MAX as usize },
     SPARSE,
 > = HashMap::new();
 #[btf_map]
-pub(crate) static SOURCES: LruHashMap<ConnectionKey, Connections, { SOURCES_MAX as usize }> =
+pub(crate) static SOURCES: LruHashMap<ConnectionKey, CallerConnections, { SOURCES_MAX as usize }> =
     LruHashMap::new();
 #[btf_map]
 pub(crate) static HANDSHAKES: LruHashMap<
     ConnectionKey,
-    ConnectionOrigin,
+    CountedSocket,
     { HANDSHAKES_MAX as usize },
 > = LruHashMap::new();
+#[btf_map]
+pub(crate) static SAMPLES: HashMap<RequestSlot, SampleEntry, { SAMPLES_MAX as usize }> =
+    HashMap::new();
+#[btf_map]
+pub(crate) static SAMPLED_PODS: HashMap<u64, u8, { GUARDS_MAX as usize }> = HashMap::new();
+/// The next entry of `SAMPLES`, which is too large for the stack.
+#[btf_map]
+pub(crate) static NEXT_SAMPLE: PerCpuArray<SampleEntry, 1> = PerCpuArray::new();
+#[btf_map]
+pub(crate) static COMMANDS: HashMap<u32, ExecCommand, { COMMANDS_MAX as usize }> = HashMap::new();
+#[btf_map]
+pub(crate) static TASK_LAYOUT: Array<TaskLayout, 1> = Array::new();
 #[btf_map]
 static COUNTED: InheritedStorage = InheritedStorage {
     r#type: ptr::null(),
@@ -115,6 +128,12 @@ pub(crate) static OPTIONS: PerCpuArray<[u8; OPTIONS_ROOM], 1> = PerCpuArray::new
 /// Hides a value from the verifier, which does not track the contents of maps.
 #[btf_map]
 pub(crate) static SCRATCH: PerCpuArray<u64, 1> = PerCpuArray::new();
+
+#[repr(C)]
+pub(crate) struct SampleEntry {
+    pub(crate) request: SampledRequest,
+    pub(crate) head: [u8; REQUEST_HEAD_BYTES],
+}
 
 /// The BTF definition of socket storage with `BPF_F_CLONE`, a flag that aya's `SkStorage` lacks.
 #[repr(C)]

@@ -47,7 +47,9 @@ pub(crate) fn tag_sock_ops(context: SockOpsContext) -> u32 {
         }
         BPF_SOCK_OPS_STATE_CB if context.arg(1) == BPF_TCP_CLOSE => {
             if let Some(socket) = socket(ops) {
-                connections::closed(socket, remote_address(ops));
+                // SAFETY: the kernel gives the context, and allows these fields to be read.
+                let has_data = unsafe { (*ops).data_segs_in | (*ops).data_segs_out } != 0;
+                connections::closed(socket, has_data);
             }
         }
         _ => {}
@@ -171,7 +173,7 @@ fn count_accepted(ops: *mut bpf_sock_ops) {
     let source = remote_address(ops);
     let ports = ((remote_port << 16) | local_port).to_be();
 
-    if connections::opened(socket, source, ports.into()) {
+    if connections::opened(socket, source, local_address(ops), ports.into()) {
         enable_callbacks(ops, BPF_SOCK_OPS_STATE_CB_FLAG);
     }
 }
@@ -228,19 +230,48 @@ fn load_option(ops: *mut bpf_sock_ops) -> TagOption {
 }
 
 #[inline(always)]
-fn remote_address(ops: *mut bpf_sock_ops) -> SourceAddress {
-    // SAFETY: the kernel gives the context, and allows these fields to be read; each word by
-    // itself.
+fn local_address(ops: *mut bpf_sock_ops) -> SourceAddress {
+    // SAFETY: the kernel gives the context, and allows these fields to be read.
     unsafe {
-        if (*ops).family == AF_INET6 {
-            SourceAddress::from_ipv6([
-                ptr::read_volatile(&raw const (*ops).remote_ip6[0]),
-                ptr::read_volatile(&raw const (*ops).remote_ip6[1]),
-                ptr::read_volatile(&raw const (*ops).remote_ip6[2]),
-                ptr::read_volatile(&raw const (*ops).remote_ip6[3]),
-            ])
-        } else {
-            SourceAddress::from_ipv4((*ops).remote_ip4)
-        }
+        read_address(
+            (*ops).family,
+            &raw const (*ops).local_ip4,
+            &raw const (*ops).local_ip6,
+        )
+    }
+}
+
+#[inline(always)]
+fn remote_address(ops: *mut bpf_sock_ops) -> SourceAddress {
+    // SAFETY: the kernel gives the context, and allows these fields to be read.
+    unsafe {
+        read_address(
+            (*ops).family,
+            &raw const (*ops).remote_ip4,
+            &raw const (*ops).remote_ip6,
+        )
+    }
+}
+
+/// Reads the address of a socket's `family`. Each word of both is read by itself, since the verifier
+/// rejects wider reads and computed offsets.
+///
+/// # Safety
+/// Both pointers must be to readable fields of a context or a socket.
+#[inline(always)]
+pub(super) unsafe fn read_address(
+    family: u32,
+    ipv4: *const u32,
+    ipv6: *const [u32; 4],
+) -> SourceAddress {
+    // SAFETY: the caller guarantees the pointers.
+    let word = |at: *const u32| unsafe { ptr::read_volatile(at) };
+    let ipv4 = word(ipv4);
+    let ipv6 = [0, 1, 2, 3].map(|index| word(ipv6.cast::<u32>().wrapping_add(index)));
+
+    if family == AF_INET6 {
+        SourceAddress::from_ipv6(ipv6)
+    } else {
+        SourceAddress::from_ipv4(ipv4)
     }
 }

@@ -81,6 +81,9 @@ impl Actor {
             ["respond", body] => self.respond(body),
             ["echo"] => self.echo(),
             ["serve"] => self.serve(),
+            ["reply", hex] => {
+                write_hex(self.accepted.as_ref().context("nothing was accepted")?, hex)
+            }
 
             // Clients that keep their connection.
             ["connect", address] => self.connect(address.parse()?),
@@ -88,6 +91,7 @@ impl Actor {
             ["scrape"] => self.scrape(),
             ["peer"] => Ok(self.last_opened()?.peer_addr()?.to_string()),
             ["exchange"] => self.exchange(),
+            ["write", hex] => write_hex(self.last_opened()?, hex),
 
             // Clients with short-lived connections.
             ["syn", address, millis] => connect_once(address.parse()?, parse_millis(millis)?),
@@ -292,6 +296,12 @@ impl Actor {
         stream.write_all(&byte)?;
         Ok("echoed".to_owned())
     }
+}
+
+fn write_hex(mut stream: &TcpStream, hex: &str) -> Result<String> {
+    stream.set_nodelay(true)?;
+    stream.write_all(&forge::from_hex(hex).context("the data is no hexadecimal")?)?;
+    Ok("written".to_owned())
 }
 
 fn parse_millis(text: &str) -> Result<Duration> {

@@ -25,6 +25,7 @@ mod self_service;
 mod servers;
 mod shop;
 mod starts;
+mod usage;
 mod ways_out;
 
 use anyhow::Result;
@@ -101,6 +102,11 @@ fn sleep_is_a_slow_restart() -> Result<()> {
         )
         .then_alone(self_service::a_hold_outlasts_the_gateways_and_expires),
         GroupScenario::new("operator", operators::a_cluster_hibernates_and_wakes),
+        GroupScenario::new(
+            "monitors",
+            usage::monitors_and_idle_connections_let_the_group_sleep,
+        ),
+        GroupScenario::new("sessions", usage::silent_sessions_are_not_cut),
         GroupScenario::new("helm", releases::helm_works_as_without_sleep),
         GroupScenario::new(
             "kubectl",

@@ -1,6 +1,7 @@
 //! The agent counts the direct connections of functions, and redirects those for sleeping ones.
 
 use std::net::SocketAddr;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
@@ -13,19 +14,19 @@ use super::fixture::{Fixture, with_fixture};
 use super::gateway::FakeGateway;
 use super::network::Network;
 
-const POD: &str = "127.0.0.2:8080";
+pub(super) const POD: &str = "127.0.0.2:8080";
 const SERVICE: &str = "127.0.0.3:80";
 const GATEWAY: &str = "127.0.0.1:20017";
 
 /// A node with a pod of the public function `shop/orders`, and the gateway that serves it.
-struct CountingNode {
-    setup: AgentSetup,
+pub(super) struct CountingNode {
+    pub(super) setup: AgentSetup,
     network: Network,
     gateway: FakeGateway,
 }
 
 impl CountingNode {
-    fn new(fixture: &Fixture) -> Result<Self> {
+    pub(super) fn new(fixture: &Fixture) -> Result<Self> {
         let (setup, gateway) = (
             AgentSetup::new(fixture.cgroup("node")?)?,
             FakeGateway::start()?,
@@ -39,7 +40,7 @@ impl CountingNode {
     }
 
     /// Starts a process in the pod of `namespace/name`.
-    fn start(&self, workload: &str) -> Result<Actor> {
+    pub(super) fn start(&self, workload: &str) -> Result<Actor> {
         let (namespace, name) = workload
             .split_once('/')
             .context("the workload has no namespace")?;
@@ -47,7 +48,7 @@ impl CountingNode {
         let mut pod = pod(&uid, namespace, "StatefulSet", name);
         pod["spec"]["serviceAccountName"] = name.into();
         if name == "orders" {
-            pod["metadata"]["annotations"] = json!({"SlimFaas/Function": "true", "SlimFaas/NoWake": "Caller:backup, Caller:tools/crawler"});
+            pod["metadata"]["annotations"] = json!({"SlimFaas/Function": "true", "SlimFaas/NoWake": "Caller:backup, Caller:tools/crawler, Path:/health"});
             pod["status"]["podIP"] = POD.parse::<SocketAddr>()?.ip().to_string().into();
         }
         self.setup.api.add_object("pods", pod);
@@ -60,12 +61,29 @@ impl CountingNode {
         self.setup.api.add_object("services", service);
     }
 
+    /// Waits for a report on a workload's pod from a sample that is younger than this call.
+    pub(super) fn next_report(&self, workload: &str) -> Result<PodConnections> {
+        let earlier = self.gateway.reports().len();
+        let sampled_by = Instant::now() + Duration::from_secs(2);
+        wait("the agent reports", || {
+            Ok(Instant::now() > sampled_by && self.gateway.reports().len() >= earlier + 2)
+        })?;
+        self.latest_report(workload)
+            .context("the pod is not reported")
+    }
+
+    pub(super) fn latest_report(&self, workload: &str) -> Option<PodConnections> {
+        let pods = self.gateway.reports().pop()?.connections;
+        pods.into_iter().find(|pod| pod.function == workload)
+    }
+
     /// Waits until the latest report on the function's pod satisfies `holds`.
-    fn wait_report(&self, what: &str, holds: impl Fn(&PodConnections) -> bool) -> Result<()> {
-        let latest = || {
-            let pods = self.gateway.reports().pop()?.connections;
-            pods.into_iter().find(|pod| pod.function == "orders")
-        };
+    pub(super) fn wait_report(
+        &self,
+        what: &str,
+        holds: impl Fn(&PodConnections) -> bool,
+    ) -> Result<()> {
+        let latest = || self.latest_report("orders");
         wait(what, || Ok(latest().is_some_and(|report| holds(&report))))
             .with_context(|| format!("{:?}", latest()))
     }
@@ -100,7 +118,7 @@ fn direct_connections_are_counted_however_they_end() {
         web.send("measure 127.0.0.2:8082 500")?;
         (0..3).try_for_each(|_| web.send("connect [::1]:8082").map(drop))?;
         node.wait_report("only the open ones count", |report| report.open == 3)?;
-        agent.terminate(std::time::Duration::from_secs(60))?;
+        agent.terminate(Duration::from_secs(60))?;
         web.send("connect 127.0.0.2:8082")?;
         let _agent = node.setup.start_agent_with(&[])?;
         node.wait_report("the count outlives the agent", |report| report.open == 4)?;
@@ -171,7 +189,7 @@ fn a_member_that_connects_before_it_is_known_is_recognized_by_its_address() {
 }
 
 #[test]
-fn a_nodes_process_counts_if_it_connects_by_a_service() {
+fn a_nodes_process_counts_if_it_connects_by_a_service_or_forwards_a_port() {
     with_fixture("a_nodes_process_counts", |fixture| {
         let node = CountingNode::new(fixture)?;
         let mut server = node.start("shop/orders")?;
@@ -191,8 +209,9 @@ fn a_nodes_process_counts_if_it_connects_by_a_service() {
         ] {
             ensure!(process.send(&format!("connect {address}:8080"))? == "connected");
         }
-        node.wait_report("only the translated ones count", |report| {
-            (report.open, report.passive) == (2, 3) && report.callers == ["a process of a node"]
+        node.wait_report("those to the pod's address do not count", |report| {
+            (report.open, report.passive) == (3, 2)
+                && report.callers == ["a process of a node", "kubectl port-forward"]
         })
     });
 }
@@ -202,7 +221,7 @@ fn probes_scrapes_gateways_replicas_and_excluded_callers_do_not_count() {
     with_fixture("probes_and_scrapes_do_not_count", |fixture| {
         let node = CountingNode::new(fixture)?;
         let mut server = node.start("shop/orders")?;
-        server.send(&format!("listen-plainly {POD}"))?;
+        server.send("listen-plainly [::]:8080")?;
         let names = [
             "monitoring/prometheus",
             "faas/slimfaas",
@@ -218,9 +237,11 @@ fn probes_scrapes_gateways_replicas_and_excluded_callers_do_not_count() {
         let mut outside = Actor::start(&node.network.name, &fixture.cgroup("outside")?)?;
         let _agent = node.setup.start_agent_with(&[])?;
         node.wait_report("the pod is reported", |report| report.version == 0)?;
-        for caller in passive.iter_mut().chain([&mut outside]) {
+        for caller in &mut passive {
             ensure!(caller.send(&format!("connect {POD}"))? == "connected");
         }
+        // Its IPv4 address would be that of the gateway's pod.
+        ensure!(outside.send("connect [::1]:8080")? == "connected");
         node.wait_report("only the last one counts", |report| {
             report.open == 1 && report.callers == ["an unidentified client"]
         })

@@ -12,6 +12,12 @@ use slimfaas_tests::tools::agent_binary;
 /// Half of the instructions that a verifier processes before it rejects a program. Linux 6.12 and
 /// 6.18 process up to 120,000 for `guard_ingress` and 360,000 for `count_arrivals`.
 const PROCESSED_MAX: u32 = 500_000;
+const LARGE_PROGRAMS: [&str; 4] = [
+    "guard_ingress",
+    "count_arrivals",
+    "track_requests",
+    "track_responses",
+];
 
 #[test]
 fn linux_5_10_accepts_the_programs() {
@@ -58,13 +64,13 @@ fn verify(object: &Path, kernel: &Path) -> Result<()> {
         "/bin/slimfaas-agent verify --freezing\necho verified: $?",
     )?;
     ensure!(
-        console.contains("verified: 0"),
+        console.contains("verified: 0") && !console.contains("will not keep"),
         "{}: {console}",
         kernel.display()
     );
     for line in console
         .lines()
-        .filter(|line| line.starts_with("guard_ingress") || line.starts_with("count_arrivals"))
+        .filter(|line| LARGE_PROGRAMS.iter().any(|name| line.starts_with(name)))
     {
         report::line(format_args!("{}: {}", kernel.display(), line.trim_end()));
         // Linux 5.10 does not report the number.

@@ -33,6 +33,19 @@ pub(crate) fn contains_pods(root: &Path) -> bool {
     find(root).is_ok_and(|found| !found.parents.is_empty())
 }
 
+/// Returns whether a cgroup is that of a container in `pod`. Some runtimes add a further level.
+pub(crate) fn has_container(pod: &Path, container: CgroupId) -> bool {
+    subdirectories(pod).any(|child| {
+        child.id == container || subdirectories(&child.path).any(|inner| inner.id == container)
+    })
+}
+
+/// Returns the kernel's counts of the cgroups below `root`, which change when one is created or
+/// removed, unless the two cancel out.
+pub(crate) fn census(root: &Path) -> Option<Vec<u8>> {
+    fs::read(root.join("cgroup.stat")).ok()
+}
+
 /// Returns the children of the root, which together contain the pods and the node's services.
 ///
 /// If the kubelet may run in the root itself, the root is the only branch, since probes need an

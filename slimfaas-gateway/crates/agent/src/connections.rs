@@ -1,7 +1,7 @@
 //! Turns the kernel's counts of connections into reports with the names of workloads. Pure.
 //!
-//! The kernel counts by caller, and knows nothing of groups. Members are told from other callers
-//! here, at each reading, so a change of membership also applies to connections that are open.
+//! The kernel counts by caller, and knows nothing of groups. Members and monitors are told from
+//! other callers here, at each reading, so a change of annotations also applies to open connections.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,10 +10,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use slimfaas_ebpf::contract;
-use slimfaas_ebpf::contract::{Connections, Identity};
+use slimfaas_ebpf::contract::{CallerConnections, Connections, Identity};
 use slimfaas_kube_objects::object::PodOwner;
+use slimfaas_model::access::visibility::CallerSelector;
 use slimfaas_model::agent::PodConnections;
-use slimfaas_model::net::network::IpNetwork;
 use slimfaas_model::scaling::group::GroupId;
 use slimfaas_model::time::duration::millis;
 
@@ -29,6 +29,8 @@ const MEMBERS_MAX: usize = 32;
 const CROWDED_ENTRIES: usize = contract::CALLERS_MAX as usize / 4 * 3;
 /// Time for which a caller is still named after its last connection.
 const RECENT: Duration = Duration::from_secs(60);
+/// Time from which a connection without data counts as use, as it does at a gateway.
+const SILENCE_MAX: Duration = Duration::from_secs(1);
 
 /// A caller as the kernel counts it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -36,15 +38,19 @@ pub(crate) enum CallerKey {
     Workload(Identity),
     /// The source of connections without a valid tag.
     Address(IpAddr),
+    /// The commands of `kubectl exec`.
+    Command,
 }
 
 impl CallerKey {
     /// All callers for which the kernel's maps had no room.
     pub(crate) const UNTRACKED: Self = Self::Workload(Identity::NONE);
+    const PORT_FORWARD: Self = Self::Workload(Identity::PORT_FORWARD);
+    const NODE: Self = Self::Workload(Identity::NODE);
 }
 
 /// The direct connections of each pod's callers.
-pub(crate) type CallerCounts = BTreeMap<CgroupId, BTreeMap<CallerKey, Connections>>;
+pub(crate) type CallerCounts = BTreeMap<CgroupId, BTreeMap<CallerKey, CallerConnections>>;
 
 /// The group and the workload's name of a caller.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,83 +61,196 @@ pub(crate) struct CallingMember {
     pub(crate) is_job: bool,
 }
 
+/// The workload behind a [`CallerKey`].
+#[derive(Clone)]
+pub(crate) struct CallingWorkload {
+    pub(crate) owner: PodOwner,
+    pub(crate) member: Option<CallingMember>,
+}
+
+/// The meaning of a caller's connections for the pod that it calls.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum CallerRelation {
+    User,
+    /// The caller is in the pod's group.
+    Member,
+    /// The caller is a replica or a monitor, or `SlimFaas/NoWake` lists it.
+    Passive,
+}
+
+/// One caller of one pod. Times are those of `CLOCK_MONOTONIC`.
 struct CountedCaller {
     key: CallerKey,
+    workload: Option<CallingWorkload>,
+    relation: CallerRelation,
     open: u32,
-    /// Time at which a connection last began or ended, in nanoseconds of `CLOCK_MONOTONIC`.
-    used_at: u64,
-    member: Option<CallingMember>,
-    /// `SlimFaas/NoWake` lists the caller's network.
-    is_passive: bool,
+    /// Number of open connections that are in use.
+    busy: u32,
+    /// Time at which a connection last began or ended.
+    changed_at: Duration,
+    /// Time of the last use; zero if there was none.
+    used_at: Duration,
 }
 
 impl CountedCaller {
-    fn is_recent(&self, at: Duration) -> bool {
-        self.open > 0 || Duration::from_nanos(self.used_at) + RECENT >= at
+    fn new(key: CallerKey, counts: CallerConnections, now: Duration) -> Self {
+        let open = open_count(counts.open);
+        let changed_at = Duration::from_nanos(counts.changed_at);
+
+        let mut busy = open.saturating_sub(open_count(counts.idle));
+        if now < changed_at + SILENCE_MAX {
+            busy = busy.saturating_sub(open_count(counts.silent));
+        }
+        let used_at = if busy > 0 {
+            now
+        } else {
+            Duration::from_nanos(counts.used_at)
+        };
+
+        Self {
+            key,
+            workload: None,
+            relation: CallerRelation::User,
+            open,
+            busy,
+            changed_at,
+            used_at,
+        }
     }
 
-    fn shares_group_with(&self, pod: &NodePod) -> bool {
-        self.member
-            .as_ref()
+    fn is_recent(&self, now: Duration) -> bool {
+        self.open > 0 || self.changed_at.max(self.used_at) + RECENT >= now
+    }
+
+    fn member(&self) -> Option<&CallingMember> {
+        self.workload.as_ref()?.member.as_ref()
+    }
+
+    fn relation_to(&self, pod: &NodePod, monitors: &[CallerSelector]) -> CallerRelation {
+        if self
+            .member()
             .is_some_and(|member| pod.group.as_ref() == Some(&member.group))
+        {
+            CallerRelation::Member
+        } else if self.is_passive(pod, monitors) {
+            CallerRelation::Passive
+        } else {
+            CallerRelation::User
+        }
+    }
+
+    fn is_passive(&self, pod: &NodePod, monitors: &[CallerSelector]) -> bool {
+        let Some(access) = &pod.access else {
+            return false;
+        };
+
+        if let Some(CallingWorkload { owner, .. }) = &self.workload {
+            let mut listed = access.passive.iter().chain(monitors);
+            if *owner == pod.owner
+                || listed.any(|caller| caller.selects(&owner.namespace, owner.caller_name()))
+            {
+                return true;
+            }
+        }
+        match self.key {
+            CallerKey::Address(ip) => access
+                .passive_networks
+                .iter()
+                .any(|network| network.contains(ip)),
+            // On the node's network, probes connect to localhost too.
+            CallerKey::PORT_FORWARD => pod.ip.is_none(),
+            _ => false,
+        }
+    }
+
+    fn name(&self) -> String {
+        match (&self.workload, self.key) {
+            (Some(workload), _) => workload.owner.printable_name(),
+            (None, CallerKey::Command) => "kubectl exec".to_owned(),
+            (None, CallerKey::PORT_FORWARD) => "kubectl port-forward".to_owned(),
+            (None, CallerKey::NODE) => "a process of a node".to_owned(),
+            (None, _) => "an unidentified client".to_owned(),
+        }
     }
 }
 
 /// The last reading of the callers of this node's pods.
 #[derive(Default)]
-pub(crate) struct PodCallers(BTreeMap<CgroupId, BTreeMap<CallerKey, CountedCaller>>);
+pub(crate) struct PodCallers {
+    /// Callers that keep no pod awake.
+    monitors: Vec<CallerSelector>,
+    pods: BTreeMap<CgroupId, BTreeMap<CallerKey, CountedCaller>>,
+}
 
 impl PodCallers {
-    /// Replaces the reading. A member stays one once it no longer `has_pod`: otherwise the
-    /// connections that it closed when it stopped would wake its group again.
+    pub(crate) fn new(monitors: Vec<CallerSelector>) -> Self {
+        Self {
+            monitors,
+            pods: BTreeMap::new(),
+        }
+    }
+
+    /// Replaces the reading. A caller keeps its workload once `identify` finds no pod of it:
+    /// otherwise the connections that a member closed when it stopped would wake its group again.
     pub(crate) fn update(
         &mut self,
         reading: CallerCounts,
         pods: &BTreeMap<CgroupId, &NodePod>,
-        members: &BTreeMap<CallerKey, CallingMember>,
-        has_pod: impl Fn(CallerKey) -> bool,
+        identify: impl Fn(CallerKey) -> Option<CallingWorkload>,
+        now: Duration,
     ) {
-        let previous = std::mem::take(&mut self.0);
+        let mut previous = std::mem::take(&mut self.pods);
 
-        for (pod, callers) in reading {
+        for (cgroup, callers) in reading {
+            let mut former_callers = previous.remove(&cgroup).unwrap_or_default();
             for (key, counts) in callers {
-                let former = previous
-                    .get(&pod)
-                    .and_then(|callers| callers.get(&key)?.member.as_ref());
-                let member = match (members.get(&key), former) {
-                    (None, Some(former)) if !has_pod(key) => Some(former),
-                    (current, _) => current,
-                };
+                let mut caller = CountedCaller::new(key, counts, now);
+                caller.workload = identify(key);
+                if let Some(former) = former_callers.remove(&key) {
+                    caller.workload = caller.workload.or(former.workload);
+                    caller.used_at = caller.used_at.max(former.used_at);
+                }
+                if let Some(pod) = pods.get(&cgroup) {
+                    caller.relation = caller.relation_to(pod, &self.monitors);
+                }
+                self.pods.entry(cgroup).or_default().insert(key, caller);
+            }
 
-                let caller = CountedCaller {
-                    key,
-                    open: open_count(counts.direct),
-                    used_at: counts.used_at,
-                    member: member.cloned(),
-                    is_passive: pods.get(&pod).is_some_and(|pod| is_passive(key, pod)),
-                };
-                self.0.entry(pod).or_default().insert(key, caller);
+            // The kernel forgets a command when it ends.
+            if let Some(mut command) = former_callers.remove(&CallerKey::Command) {
+                command.open = 0;
+                command.busy = 0;
+                self.pods
+                    .entry(cgroup)
+                    .or_default()
+                    .insert(command.key, command);
             }
         }
     }
 
-    /// Returns the callers that no report needs any more. The latest one that is neither a member
-    /// nor passive is needed for the time of the pod's last use.
+    /// Returns the callers that no report needs any more. The latest user is needed for the time of
+    /// the pod's last use.
     pub(crate) fn expired(&self, now: Duration) -> Vec<(CgroupId, CallerKey)> {
         let mut expired = Vec::new();
-        for (pod, callers) in &self.0 {
-            let users = callers
-                .values()
-                .filter(|caller| caller.member.is_none() && !caller.is_passive);
-            let last_use = users.map(|caller| caller.used_at).max();
+        for (pod, callers) in &self.pods {
+            let users = self.ranked(*pod, CallerRelation::User);
+            let latest_user = users.first().map(|caller| caller.key);
 
             for caller in callers.values() {
-                if !caller.is_recent(now) && Some(caller.used_at) != last_use {
+                if !caller.is_recent(now) && Some(caller.key) != latest_user {
                     expired.push((*pod, caller.key));
                 }
             }
         }
         expired
+    }
+
+    /// Returns some callers of a pod, the latest use first.
+    fn ranked(&self, pod: CgroupId, relation: CallerRelation) -> Vec<&CountedCaller> {
+        let all = self.pods.get(&pod).into_iter().flat_map(BTreeMap::values);
+        let mut callers: Vec<_> = all.filter(|caller| caller.relation == relation).collect();
+        callers.sort_by_key(|caller| Reverse(caller.used_at));
+        callers
     }
 
     /// Builds the report on a pod with these `total` counts. `now` is the time of
@@ -141,31 +260,25 @@ impl PodCallers {
         pod: &NodePod,
         cgroup: CgroupId,
         total: Connections,
-        workloads: &BTreeMap<Identity, PodOwner>,
         now: Duration,
     ) -> PodConnections {
-        let callers = self.0.get(&cgroup).into_iter().flat_map(BTreeMap::values);
-        let (members, others): (Vec<_>, Vec<_>) =
-            callers.partition(|caller| caller.shares_group_with(pod));
-        let (passive, others): (Vec<_>, Vec<_>) =
-            others.into_iter().partition(|caller| caller.is_passive);
-        let passive_open = open_count(total.passive)
-            .saturating_add(sum_open(&members))
-            .saturating_add(sum_open(&passive));
+        let users = self.ranked(cgroup, CallerRelation::User);
+        let open = users
+            .iter()
+            .map(|user| user.busy)
+            .fold(0, u32::saturating_add);
+        let unused = open_count(total.direct).saturating_sub(open);
+        let used_at = users.first().map_or(Duration::ZERO, |user| user.used_at);
 
-        // The kernel's total includes members and passive networks.
-        let (open, version) = if pod.group.is_some() || !passive_networks(pod).is_empty() {
-            let last_use = others.iter().map(|caller| caller.used_at).max();
-            (sum_open(&others), last_use.unwrap_or(0))
-        } else {
-            (open_count(total.direct), total.used_at)
-        };
-        let used_at = Duration::from_nanos(version);
-
-        let caller_names =
-            ranked(&others, used_at).map(|caller| caller_name(caller.key, workloads));
-        let member_names = ranked(&members, now)
-            .filter_map(|caller| caller.member.as_ref())
+        let caller_names = users
+            .iter()
+            .filter(|user| !user.used_at.is_zero() && user.used_at + RECENT >= used_at)
+            .map(|user| user.name());
+        let member_names = self
+            .ranked(cgroup, CallerRelation::Member)
+            .into_iter()
+            .filter(|caller| caller.is_recent(now))
+            .filter_map(CountedCaller::member)
             .filter(|member| !member.is_job && member.name != pod.owner.name)
             .map(|member| member.name.replace(char::is_control, "?"));
 
@@ -174,8 +287,8 @@ impl PodCallers {
             function: pod.owner.name.to_string(),
             pod: pod.name.to_string(),
             open,
-            passive: passive_open,
-            version,
+            passive: open_count(total.passive).saturating_add(unused),
+            version: millis(used_at),
             idle_ms: millis(now.saturating_sub(used_at)),
             callers: distinct(caller_names).take(CALLERS_MAX).collect(),
             members: distinct(member_names).collect(),
@@ -199,20 +312,20 @@ pub(crate) fn open_count(counter: u64) -> u32 {
     counter.cast_signed().max(0).try_into().unwrap_or(u32::MAX)
 }
 
-/// Returns the part of a pod's `total` that none of its `callers` accounts for.
+/// Returns the part of a pod's `total` that none of its `callers` accounts for. All of it is use.
 pub(crate) fn untracked(
     total: Connections,
-    callers: &BTreeMap<CallerKey, Connections>,
-) -> Connections {
+    callers: &BTreeMap<CallerKey, CallerConnections>,
+) -> CallerConnections {
     let open = callers
         .values()
-        .map(|counts| open_count(counts.direct))
+        .map(|counts| open_count(counts.open))
         .fold(open_count(total.direct), u32::saturating_sub);
 
-    Connections {
-        direct: open.into(),
-        used_at: total.used_at,
-        ..Connections::default()
+    CallerConnections {
+        open: open.into(),
+        used_at: total.changed_at,
+        ..CallerConnections::default()
     }
 }
 
@@ -236,56 +349,9 @@ pub(crate) fn crowding_namespace<'a>(
     Some(namespace)
 }
 
-/// Returns whether the `SlimFaas/NoWake` of `pod` lists the network of a caller.
-fn is_passive(caller: CallerKey, pod: &NodePod) -> bool {
-    let CallerKey::Address(address) = caller else {
-        return false;
-    };
-    passive_networks(pod)
-        .iter()
-        .any(|network| network.contains(address))
-}
-
-fn passive_networks(pod: &NodePod) -> &[IpNetwork] {
-    match &pod.access {
-        Some(access) => &access.passive_networks,
-        None => &[],
-    }
-}
-
-fn sum_open(callers: &[&CountedCaller]) -> u32 {
-    callers
-        .iter()
-        .map(|caller| caller.open)
-        .fold(0, u32::saturating_add)
-}
-
-/// Selects the callers that are recent at a time: connected ones first, then the latest ones.
-fn ranked<'a>(
-    callers: &[&'a CountedCaller],
-    at: Duration,
-) -> impl Iterator<Item = &'a CountedCaller> {
-    let mut callers = callers.to_vec();
-    callers.retain(|caller| caller.is_recent(at));
-    callers.sort_unstable_by_key(|caller| Reverse((caller.open > 0, caller.used_at)));
-    callers.into_iter()
-}
-
 fn distinct(names: impl Iterator<Item = String>) -> impl Iterator<Item = String> {
     let mut seen = BTreeSet::new();
     names.filter(move |name| seen.insert(name.clone()))
-}
-
-fn caller_name(caller: CallerKey, workloads: &BTreeMap<Identity, PodOwner>) -> String {
-    if let CallerKey::Workload(identity) = caller
-        && let Some(workload) = workloads.get(&identity)
-    {
-        workload.printable_name()
-    } else if caller == CallerKey::Workload(Identity::NODE) {
-        "a process of a node".to_owned()
-    } else {
-        "an unidentified client".to_owned()
-    }
 }
 
 #[cfg(test)]
@@ -302,40 +368,75 @@ mod tests {
     const OTHER: CallerKey = CallerKey::Workload(Identity(11));
     const ADDRESS: CallerKey = CallerKey::Address(IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1)));
 
-    fn counts(direct: u64, used_at: u64) -> Connections {
+    const NOW_MS: u64 = 60_000;
+
+    fn counts(open: u64, used_at_ms: u64) -> CallerConnections {
+        CallerConnections {
+            open,
+            used_at: used_at_ms * 1_000_000,
+            ..CallerConnections::default()
+        }
+    }
+
+    fn total(direct: u64, changed_at_ms: u64) -> Connections {
         Connections {
             direct,
-            used_at,
+            changed_at: changed_at_ms * 1_000_000,
             ..Connections::default()
         }
     }
 
-    fn reading(callers: &[(CallerKey, Connections)]) -> CallerCounts {
-        [(DATABASE, callers.iter().copied().collect())].into()
+    fn outsider(namespace: &str, name: &str) -> CallingWorkload {
+        CallingWorkload {
+            owner: PodOwner::new(namespace, "Deployment", name),
+            member: None,
+        }
     }
 
-    fn member(namespace: &str, name: &str) -> CallingMember {
+    fn member(namespace: &str, name: &str) -> CallingWorkload {
         let group = GroupId {
             namespace: namespace.into(),
             name: "staging".into(),
         };
-        CallingMember {
+        let member = CallingMember {
             group,
             name: name.into(),
             is_job: false,
+        };
+        CallingWorkload {
+            member: Some(member),
+            ..outsider(namespace, name)
         }
     }
 
-    /// Returns the report on a member in `shop`.
-    fn report(callers: &PodCallers) -> PodConnections {
+    /// Applies a reading of a member in `shop`, and returns the report on it.
+    fn observe(
+        callers: &mut PodCallers,
+        reading: &[(CallerKey, CallerConnections)],
+        workloads: &[(CallerKey, CallingWorkload)],
+    ) -> PodConnections {
+        let annotations = json!({
+            "SlimFaas/Function": "true",
+            "SlimFaas/NoWake": "Network:10.0.0.0/28, Caller:backup",
+        });
         let object = json!({
-            "metadata": {"uid": "u", "namespace": "shop", "name": "db"},
+            "metadata": {"uid": "u", "namespace": "shop", "name": "db", "annotations": annotations},
             "spec": {"nodeName": "n", "containers": [{"name": "c"}]},
         });
         let mut pod = NodePod::of(&decoded(&object), "n").unwrap();
-        pod.group = Some(member("shop", "db").group);
+        pod.group = member("shop", "db").member.map(|member| member.group);
 
-        callers.report(&pod, DATABASE, counts(99, 99), &BTreeMap::new(), RECENT)
+        let now = Duration::from_millis(NOW_MS);
+        let workloads: BTreeMap<_, _> = workloads.iter().cloned().collect();
+        let direct = reading.iter().map(|(_, counts)| counts.open).sum();
+        let reading = [(DATABASE, reading.iter().copied().collect())].into();
+        callers.update(
+            reading,
+            &[(DATABASE, &pod)].into(),
+            |key| workloads.get(&key).cloned(),
+            now,
+        );
+        callers.report(&pod, DATABASE, total(direct, 99), now)
     }
 
     #[test]
@@ -350,36 +451,21 @@ mod tests {
             (ADDRESS, counts(2, 20)),
             (OTHER, counts(1, 10)),
         ];
-        let mut callers = PodCallers::default();
-        callers.update(reading(&all), &BTreeMap::new(), &members.into(), |_| true);
 
-        let report = report(&callers);
+        let report = observe(&mut PodCallers::default(), &all, &members);
 
-        assert_eq!((report.open, report.version, report.passive), (1, 10, 7));
+        assert_eq!((report.open, report.passive), (1, 7));
         assert_eq!(report.members, ["web"]);
-        assert_eq!(report.callers.len(), 1);
+        assert_eq!(report.callers, ["bank/thief"]);
     }
 
     #[test]
     fn health_checks_from_a_listed_network_do_not_keep_a_pod_awake() {
-        let annotations =
-            json!({"SlimFaas/Function": "true", "SlimFaas/NoWake": "Network:10.0.0.0/28"});
-        let object = json!({
-            "metadata": {"uid": "u", "namespace": "shop", "name": "db", "annotations": annotations},
-            "spec": {"nodeName": "n", "containers": [{"name": "c"}]},
-        });
-        let pod = NodePod::of(&decoded(&object), "n").unwrap();
         let client = CallerKey::Address([192, 0, 2, 1].into());
         let all = [(client, counts(0, 10)), (ADDRESS, counts(1, 30))];
-
         let mut callers = PodCallers::default();
-        callers.update(
-            reading(&all),
-            &[(DATABASE, &pod)].into(),
-            &BTreeMap::new(),
-            |_| false,
-        );
-        let report = callers.report(&pod, DATABASE, counts(1, 30), &BTreeMap::new(), RECENT);
+
+        let report = observe(&mut callers, &all, &[]);
 
         assert_eq!(report.open, 0);
         assert_eq!(report.passive, 1);
@@ -389,41 +475,55 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_stops_is_no_use_but_one_that_leaves_is() {
-        for (has_pod, version) in [(false, 0), (true, 20)] {
-            let members = [(WEB, member("shop", "web"))].into();
+    fn idle_connections_are_no_use_and_silent_ones_only_after_a_second() {
+        for (idle, silent, age_ms, expected) in [
+            (3, 0, 5000, 0),
+            (2, 0, 0, 1),
+            (1, 2, 999, 0),
+            (1, 2, 1000, 2),
+        ] {
+            let changed_at = (NOW_MS - age_ms) * 1_000_000;
+            let counts = CallerConnections {
+                idle,
+                silent,
+                changed_at,
+                ..counts(3, 10)
+            };
+
+            let report = observe(&mut PodCallers::default(), &[(WEB, counts)], &[]);
+
+            assert_eq!(report.open, expected, "{counts:?}");
+        }
+    }
+
+    #[test]
+    fn a_caller_that_stops_is_no_use_but_a_member_that_leaves_is() {
+        let departed = [(WEB, outsider("shop", "web"))];
+        for (before, after, is_use) in [
+            (member("shop", "web"), &[][..], false),
+            (outsider("shop", "backup"), &[], false),
+            (member("shop", "web"), &departed, true),
+        ] {
             let mut callers = PodCallers::default();
+            observe(&mut callers, &[(WEB, counts(1, 10))], &[(WEB, before)]);
 
-            callers.update(
-                reading(&[(WEB, counts(1, 10))]),
-                &BTreeMap::new(),
-                &members,
-                |_| true,
-            );
-            callers.update(
-                reading(&[(WEB, counts(0, 20))]),
-                &BTreeMap::new(),
-                &BTreeMap::new(),
-                |_| has_pod,
-            );
+            let report = observe(&mut callers, &[(WEB, counts(0, 20))], after);
 
-            assert_eq!(report(&callers).version, version);
+            assert_eq!(report.version > 0, is_use);
         }
     }
 
     #[test]
     fn names_a_limited_number_of_members() {
-        let mut members = BTreeMap::new();
+        let mut members = Vec::new();
         let mut all = Vec::new();
         for number in 10..100 {
             let key = CallerKey::Workload(Identity(number));
-            members.insert(key, member("shop", &number.to_string()));
+            members.push((key, member("shop", &number.to_string())));
             all.push((key, counts(1, 10)));
         }
-        let mut callers = PodCallers::default();
-        callers.update(reading(&all), &BTreeMap::new(), &members, |_| true);
 
-        let mut report = report(&callers);
+        let mut report = observe(&mut PodCallers::default(), &all, &members);
         assert_eq!(limit_members(&mut report), Some(AgentLimit::Members));
         assert_eq!(limit_members(&mut report), None);
         assert_eq!(report.members.len(), MEMBERS_MAX);
@@ -433,12 +533,18 @@ mod tests {
     #[test]
     fn open_connections_and_the_last_use_never_expire() {
         let all = [
-            (WEB, counts(1, 10)),
+            (
+                WEB,
+                CallerConnections {
+                    idle: 1,
+                    ..counts(1, 10)
+                },
+            ),
             (ADDRESS, counts(0, 20)),
             (OTHER, counts(0, 30)),
         ];
         let mut callers = PodCallers::default();
-        callers.update(reading(&all), &BTreeMap::new(), &BTreeMap::new(), |_| false);
+        observe(&mut callers, &all, &[]);
 
         assert_eq!(callers.expired(RECENT), []);
         assert_eq!(callers.expired(2 * RECENT), [(DATABASE, ADDRESS)]);
@@ -472,7 +578,7 @@ mod tests {
         let negative = counts(u64::MAX, 20);
         let callers = [(WEB, counts(2, 10)), (ADDRESS, negative)].into();
 
-        assert_eq!(untracked(counts(3, 30), &callers), counts(1, 30));
-        assert_eq!(untracked(counts(1, 30), &callers).direct, 0);
+        assert_eq!(untracked(total(3, 30), &callers), counts(1, 30));
+        assert_eq!(untracked(total(1, 30), &callers).open, 0);
     }
 }

@@ -3,6 +3,7 @@
 
 mod arrivals;
 mod bpf;
+mod commands;
 mod connections;
 mod error;
 mod links;
@@ -10,6 +11,7 @@ mod maps;
 pub mod pins;
 mod programs;
 mod redirects;
+mod task_layout;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -23,19 +25,21 @@ use rustix::process::{Resource, Rlimit};
 use slimfaas_ebpf::contract::{KernelSetting, map_names};
 
 pub(crate) use self::arrivals::{ArrivalCounters, ThawReports};
+pub(crate) use self::commands::KernelCommands;
+use self::commands::TRACEPOINTS;
 pub(crate) use self::connections::ConnectionCounts;
 pub use self::error::KernelError;
 pub(crate) use self::maps::now;
 pub use self::maps::{Forger, KernelCounters};
 use self::pins::Pins;
 pub use self::programs::LoadedProgram;
-use self::programs::{ARRIVALS, AT_ROOT, Attachment, CONNECT, GUARD};
+use self::programs::{ARRIVALS, AT_ROOT, Attachment, CONNECT, EXCHANGES, GUARD};
 pub(crate) use self::redirects::{Handover, KernelRedirect};
 use super::desired::{MapChange, MapContents};
 pub use crate::denials::KernelDenial;
 
 /// The maps that outlive the agent.
-const PINNED: [&str; 16] = [
+const PINNED: [&str; 18] = [
     map_names::CGROUPS,
     map_names::KNOWN,
     map_names::GUARDS,
@@ -52,6 +56,8 @@ const PINNED: [&str; 16] = [
     map_names::CALLER_COUNTS,
     map_names::SOURCES,
     map_names::COUNTED,
+    map_names::SAMPLES,
+    map_names::COMMANDS,
 ];
 
 /// Arguments of [`Kernel::load`].
@@ -79,10 +85,12 @@ pub struct Kernel {
     ebpf: Ebpf,
     maps: maps::Maps,
     log: EbpfLogger<ProgramLog>,
-    links: links::CgroupLinks,
+    links: links::ProgramLinks,
     /// Names of the links that failed on branches without pods, so that each is logged once.
     skipped_links: BTreeSet<String>,
     pub(crate) connections: ConnectionCounts,
+    /// `None` unless [`Kernel::watch_commands`] has succeeded.
+    pub(crate) commands: Option<KernelCommands>,
     pub(crate) redirects: redirects::Redirects,
 }
 
@@ -97,7 +105,7 @@ impl Kernel {
         raise_locked_memory_limit();
         let mut ebpf = load_object(options.object, options.pins.as_ref())?;
 
-        for program in programs::required() {
+        for program in programs::required().chain(EXCHANGES) {
             program.load(&mut ebpf)?;
         }
         if options.freezing {
@@ -112,8 +120,9 @@ impl Kernel {
             log,
             connections: ConnectionCounts::take(&mut ebpf)?,
             redirects: redirects::Redirects::take(&mut ebpf)?,
-            links: links::CgroupLinks::new(options.pins),
+            links: links::ProgramLinks::new(options.pins),
             skipped_links: BTreeSet::new(),
+            commands: None,
             ebpf,
         })
     }
@@ -175,6 +184,30 @@ impl Kernel {
     /// Returns the first failure to attach or detach, after attempting every cgroup.
     pub fn guard(&mut self, parents: &BTreeMap<u64, PathBuf>) -> Result<(), KernelError> {
         self.reconcile_links_of(GUARD, parents, parents)
+    }
+
+    /// Follows the requests and responses of exactly these pods, whose cgroups are below `root`.
+    pub(crate) fn follow_exchanges(
+        &mut self,
+        root: &Path,
+        pods: &BTreeMap<u64, PathBuf>,
+    ) -> Result<(), KernelError> {
+        for program in EXCHANGES {
+            check_hook_is_shared(program, root)?;
+            self.reconcile_links_of(program, pods, pods)?;
+        }
+        Ok(())
+    }
+
+    /// Starts to record the commands in running containers. Call it once, before [`Self::attach`].
+    ///
+    /// # Errors
+    /// Fails if the kernel has no BTF or rejects the programs. The other programs do not need them.
+    pub fn watch_commands(&mut self) -> Result<(), KernelError> {
+        let commands = KernelCommands::load(&mut self.ebpf)?;
+        KernelCommands::attach(&self.ebpf, &mut self.links)?;
+        self.commands = Some(commands);
+        Ok(())
     }
 
     /// Attaches `program` to exactly `cgroups`. It must succeed on those that contain `parents`.
@@ -309,6 +342,8 @@ impl Kernel {
     pub fn programs(&self) -> Result<Vec<LoadedProgram>, KernelError> {
         programs::required()
             .chain([ARRIVALS])
+            .chain(EXCHANGES)
+            .chain(TRACEPOINTS.map(|(program, _)| program))
             .filter(|program| program.fd(&self.ebpf).is_ok())
             .map(|program| program.statistics(&self.ebpf))
             .collect()

@@ -8,8 +8,9 @@
 //! 3. `policy` derives the map contents ([`desired`]) from that. `redirects` sends connections for
 //!    sleeping functions to a gateway.
 //! 4. [`kernel`] loads the programs and writes their maps, and [`freezer`] freezes idle pods.
-//! 5. `gateways` reports the result, with the `denials` and the direct `connections` of pods.
-//!    `status` serves probes and metrics.
+//! 5. `sampler` reads the use of pods: their direct `connections` without the `requests` of
+//!    monitors, and the `commands` of people.
+//! 6. `gateways` reports the result, with the `denials`. `status` serves probes and metrics.
 //!
 //! [`capabilities`] reports what a node lacks, and `paths` locates the cgroups and the bpffs.
 //! `rotation` replaces the tag key, and `uninstall` cleans all nodes.
@@ -18,6 +19,7 @@
 mod api_server;
 pub mod capabilities;
 mod cgroups;
+mod commands;
 mod connections;
 mod denials;
 pub mod desired;
@@ -29,8 +31,10 @@ mod observed;
 mod paths;
 mod policy;
 mod redirects;
+mod requests;
 mod rotation;
 mod run;
+mod sampler;
 mod status;
 mod uninstall;
 

@@ -53,6 +53,12 @@ pub(crate) enum AgentLimit {
     /// A namespace's share of the callers whose connections are counted separately.
     #[error("connections between members count as use, so groups in the namespace may stay awake")]
     Callers,
+    /// Unanswered requests of monitors to one pod.
+    #[error("further unanswered requests of monitors keep a pod awake")]
+    MonitorRequests,
+    /// Commands in one container.
+    #[error("only the oldest commands in a container keep its pod awake")]
+    Commands,
     /// Members of a group that are connected to one pod.
     #[error("further members that are connected to a pod do not affect the order of stops")]
     Members,

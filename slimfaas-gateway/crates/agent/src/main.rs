@@ -249,11 +249,12 @@ fn verify(programs: Option<&Path>, freezing: bool) -> anyhow::Result<String> {
     // Reports missing requirements more clearly than the kernel does.
     AgentPaths::find()?;
 
-    let kernel = Kernel::load(LoadOptions {
+    let mut kernel = Kernel::load(LoadOptions {
         object: &object,
         pins: None,
         freezing,
     })?;
+    let commands = kernel.watch_commands();
 
     let mut table = String::from("program          instructions    processed by the verifier\n");
     for program in kernel.programs()? {
@@ -264,6 +265,9 @@ fn verify(programs: Option<&Path>, freezing: bool) -> anyhow::Result<String> {
             "{:<16} {:>12}  {verified:>28}\n",
             program.name, program.instructions
         );
+    }
+    if let Err(error) = commands {
+        table += &format!("kubectl exec will not keep pods awake: {error}\n");
     }
     Ok(table)
 }

@@ -191,6 +191,10 @@ fn workload_entry(observed: &ObservedState, workload: &PodOwner) -> IdentityEntr
         if traits.trust == Trust::Untrusted {
             entry.flags = entry.flags.with(IdentityFlags::UNTRUSTED);
         }
+        // Distrust of a workload that does not sleep is the way to declare a proxy.
+        if traits.trust == Trust::Untrusted && !traits.is_managed {
+            entry.flags = entry.flags.with(IdentityFlags::INGRESS);
+        }
         if traits.is_meshed {
             entry.flags = entry.flags.with(IdentityFlags::MESHED);
         }
@@ -445,9 +449,6 @@ fn pod_rules(
     }
     for caller in &settings.monitors {
         rules.push((selector_digest(caller), RuleFlags::MONITOR));
-    }
-    for caller in &access.passive {
-        rules.push((selector_digest(caller), RuleFlags::PASSIVE));
     }
     rules
 }

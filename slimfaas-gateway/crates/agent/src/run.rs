@@ -1,6 +1,6 @@
 //! The agent's main loop: observes the cluster and the node, and reconciles the BPF maps.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
@@ -15,13 +15,11 @@ use slimfaas_ebpf::contract::{GuardFlags, Identity};
 use slimfaas_kube_objects::client::ConnectError;
 use slimfaas_kube_objects::installation::AGENT_NAME;
 use slimfaas_model::access::visibility::CallerSelector;
-use slimfaas_model::agent::PodConnections;
 use slimfaas_platform::clock::Instant;
 use slimfaas_platform::signal::Termination;
 use slimfaas_platform::{clock, net};
 use tokio::task::JoinSet;
 
-use super::connections::{CallerCounts, CallerKey, PodCallers};
 use super::desired::MapUpdate;
 use super::freezer::{Candidates, FreezeCandidate, FreezeOptions, Freezer, FreezerChannels};
 use super::gateways::{GatewayLink, NodeTraffic};
@@ -29,28 +27,29 @@ use super::kernel::{
     AttachPoints, Handover, Kernel, KernelDenial, KernelError, KernelRedirect, LoadOptions,
 };
 use super::limits::{ExceededLimits, LimitHistory};
-use super::observed::{CgroupId, ObservedState, PolicyImpact};
+use super::observed::{ObservedState, PolicyImpact};
 use super::paths::{AgentPaths, AgentPathsError, read_object};
 use super::policy::{NodePolicy, PolicySettings};
 use super::redirects::{DestinationKind, RedirectPlan};
 use super::rotation::random_key;
+use super::sampler::UseSampler;
 use super::status::AgentStatus;
-use super::{cgroups, connections, denials, kernel, policy, status, uninstall};
-use crate::api_server::objects::{AgentSecret, AgentWatch, NodeChange, NodePod, RbacEvent};
+use super::{cgroups, denials, kernel, policy, sampler, status, uninstall};
+use crate::api_server::objects::{AgentSecret, AgentWatch, NodeChange, RbacEvent};
 use crate::api_server::{NodeApi, NodeApiError};
 use crate::kernel::pins::{Pins, PinsError};
-use crate::limits::AgentLimit;
 use crate::observed::authority::{ReviewRequest, ReviewResult};
 use crate::policy::hold::Hold;
 
 /// Scan period while a new pod's cgroup is missing: shorter than its containers take to connect
 /// anywhere, since a process without a known cgroup has no identity.
 const FAST_SCAN_PERIOD: Duration = Duration::from_millis(10);
-/// Default period of cgroup scans.
-const SCAN_PERIOD: Duration = Duration::from_secs(1);
-/// Interval at which the kernel's settings are renewed and the status is published.
-const STATUS_PERIOD: Duration = Duration::from_secs(1);
-/// Period at which connections are sampled and redirects are planned.
+/// Period of cgroup scans while nothing suggests a change.
+const SCAN_PERIOD: Duration = Duration::from_secs(10);
+/// Interval at which all periodic work is done. Each wakeup costs more than the work of an idle node.
+const TICK: Duration = Duration::from_secs(1);
+/// Period at which connections are sampled and redirects are planned, during a closing and after a
+/// watch event.
 const TRAFFIC_PERIOD: Duration = Duration::from_millis(250);
 /// That period after a change of a slice or a pod: a request may be waiting for the handover.
 const FAST_TRAFFIC_PERIOD: Duration = Duration::from_millis(25);
@@ -318,7 +317,7 @@ fn log_change(change: &NodeChange) {
 struct LastRuns {
     scan: Instant,
     traffic: Instant,
-    status: Instant,
+    tick: Instant,
 }
 
 impl LastRuns {
@@ -326,7 +325,7 @@ impl LastRuns {
         Self {
             scan: now,
             traffic: now,
-            status: now,
+            tick: now,
         }
     }
 }
@@ -344,7 +343,7 @@ struct Agent {
     enforced: NodePolicy,
     /// The last reading of the kernel's denials.
     denials: Vec<KernelDenial>,
-    callers: PodCallers,
+    sampler: UseSampler,
     status: Arc<Mutex<AgentStatus>>,
     /// This process has attached its programs. Before that, those of an earlier agent enforce its
     /// last policy.
@@ -358,8 +357,10 @@ struct Agent {
     /// Number of updates that the kernel has rejected.
     failed_updates: u64,
     fast_scan_until: Instant,
-    /// Time from the last update of the redirects to the next.
-    traffic_period: Duration,
+    /// The result of [`cgroups::census`] before the last scan.
+    census: Option<Vec<u8>>,
+    /// Time from the last update of the redirects to the next, if that cannot wait for a tick.
+    traffic_period: Option<Duration>,
 }
 
 impl Agent {
@@ -396,7 +397,7 @@ impl Agent {
             observed: ObservedState::new(&options.node, &options.namespace),
             enforced: NodePolicy::inherit(kernel.read()?),
             denials: kernel.denials()?,
-            callers: PodCallers::default(),
+            sampler: UseSampler::new(options.monitoring_callers.to_vec()),
             kernel,
 
             // Progress of the reconciliation.
@@ -407,7 +408,8 @@ impl Agent {
             limits: LimitHistory::default(),
             failed_updates: 0,
             fast_scan_until: clock::now(),
-            traffic_period: TRAFFIC_PERIOD,
+            census: None,
+            traffic_period: Some(TRAFFIC_PERIOD),
         })
     }
 
@@ -435,8 +437,9 @@ impl Agent {
         loop {
             let next_review_at = self.start_access_review(api, &mut reviews);
             self.repair_secret(api, &mut secret_writes);
-            let next_scan_at = last_runs.scan + self.scan_period();
-            let next_traffic_update_at = last_runs.traffic + self.traffic_period;
+            let next_work_at = self
+                .next_scan_at(&last_runs)
+                .min(self.next_traffic_at(&last_runs));
 
             tokio::select! {
                 biased; // termination first, and timers only after all events
@@ -461,7 +464,7 @@ impl Agent {
                 }
                 Some(event) = rbac_events.next() => self.observe_rbac(&event),
                 () = clock::until(next_review_at) => {}
-                () = tokio::time::sleep_until(next_scan_at.min(next_traffic_update_at)) => {}
+                () = tokio::time::sleep_until(next_work_at) => {}
             }
 
             let now = clock::now();
@@ -486,7 +489,8 @@ impl Agent {
         last_runs: &mut LastRuns,
         now: Instant,
     ) -> Result<(), KernelError> {
-        if now >= last_runs.scan + self.scan_period() {
+        let is_tick = now >= last_runs.tick + TICK;
+        if now >= self.next_scan_at(last_runs) && self.may_have_new_cgroups(last_runs, now) {
             if let Err(error) = self.scan_cgroups().await {
                 tracing::warn!(%error, "failed to scan cgroups; new pods have no identity yet");
             }
@@ -494,6 +498,12 @@ impl Agent {
             last_runs.scan = clock::now();
         }
 
+        if is_tick && self.is_attached {
+            self.release_overdue_pods();
+            if let Err(error) = self.check_for_hook_conflict() {
+                tracing::warn!(%error, "failed to query the root cgroup's programs; will retry");
+            }
+        }
         if self.observed.authority.has_expired(now) {
             self.mark_outdated(PolicyImpact::Authority);
         }
@@ -502,17 +512,17 @@ impl Agent {
             self.reconcile()?;
         }
 
-        if now >= last_runs.traffic + self.traffic_period {
+        if now >= self.next_traffic_at(last_runs) {
             last_runs.traffic = now;
-            self.traffic_period = TRAFFIC_PERIOD;
+            self.traffic_period = None;
             if let Err(error) = self.update_traffic() {
                 tracing::error!(%error, "failed to count or redirect connections; will retry");
             }
         }
 
-        if now >= last_runs.status + STATUS_PERIOD {
-            last_runs.status = now;
-            if let Err(error) = self.renew_settings_and_read_callers() {
+        if is_tick {
+            last_runs.tick = now;
+            if let Err(error) = self.renew_settings_and_read_denials() {
                 tracing::error!(%error, "failed to access BPF maps; will retry");
             }
             self.record_limits(now);
@@ -526,16 +536,17 @@ impl Agent {
     }
 
     fn record_limits(&mut self, now: Instant) {
-        let exceeded = std::mem::take(&mut self.observed.exceeded);
+        let mut exceeded = std::mem::take(&mut self.observed.exceeded);
+        exceeded.extend(self.sampler.take_exceeded());
         for (limit, namespace) in self.limits.record(exceeded, now) {
             let name: &str = limit.into();
             tracing::warn!(limit = name, %namespace, consequence = %limit, "exceeded a limit");
         }
     }
 
-    fn renew_settings_and_read_callers(&mut self) -> Result<(), KernelError> {
+    fn renew_settings_and_read_denials(&mut self) -> Result<(), KernelError> {
         self.renew_settings()?;
-        self.read_callers()
+        self.read_denials()
     }
 
     async fn uninstall(mut self) -> Result<(), AgentError> {
@@ -569,7 +580,9 @@ impl Agent {
             self.fast_scan_until = clock::now() + FAST_SCAN_TIMEOUT;
         }
         if self.observed.services.is_affected_by(&change) {
-            self.traffic_period = FAST_TRAFFIC_PERIOD;
+            self.traffic_period = Some(FAST_TRAFFIC_PERIOD);
+        } else {
+            self.traffic_period.get_or_insert(TRAFFIC_PERIOD);
         }
         log_change(&change);
 
@@ -617,16 +630,32 @@ impl Agent {
         }
     }
 
-    fn scan_period(&self) -> Duration {
+    fn next_scan_at(&self, last_runs: &LastRuns) -> Instant {
+        let next_tick = last_runs.tick + TICK;
         if clock::now() < self.fast_scan_until && self.observed.pods_without_cgroup() > 0 {
-            FAST_SCAN_PERIOD
+            next_tick.min(last_runs.scan + FAST_SCAN_PERIOD)
         } else {
-            SCAN_PERIOD
+            next_tick
         }
+    }
+
+    fn next_traffic_at(&self, last_runs: &LastRuns) -> Instant {
+        let next_tick = last_runs.tick + TICK;
+        match self.traffic_period {
+            Some(period) => next_tick.min(last_runs.traffic + period),
+            None => next_tick,
+        }
+    }
+
+    fn may_have_new_cgroups(&self, last_runs: &LastRuns, now: Instant) -> bool {
+        now >= last_runs.scan + SCAN_PERIOD
+            || self.observed.pods_without_cgroup() > 0
+            || cgroups::census(&self.cgroup_root) != self.census
     }
 
     async fn scan_cgroups(&mut self) -> Result<(), AgentError> {
         let root = self.cgroup_root.clone();
+        let census = cgroups::census(&root);
         // A full node has hundreds of directories.
         let found = tokio::task::spawn_blocking(move || cgroups::find(&root))
             .await
@@ -637,13 +666,10 @@ impl Agent {
                 source,
             })?;
 
+        self.census = census;
         let has_changed = self.observed.set_cgroups(found);
         if has_changed {
             self.mark_outdated(PolicyImpact::Node);
-        }
-        if self.is_attached {
-            self.release_overdue_pods();
-            self.check_for_hook_conflict()?;
         }
         Ok(())
     }
@@ -757,17 +783,11 @@ impl Agent {
         }
     }
 
-    fn count_connections(&self) {
-        let cgroups = self.observed.cgroups.pods.values();
-        let existing: BTreeSet<_> = cgroups.map(|cgroup| cgroup.id).collect();
-        let pods_to_count = self.counted_pods().map(|(_, cgroup)| cgroup);
-
-        let counts = &self.kernel.connections;
-        if let Err(error) = counts.reconcile(pods_to_count, |cgroup| existing.contains(&cgroup)) {
-            tracing::error!(
-                %error,
-                "failed to count the connections of a pod; it may be stopped while in use"
-            );
+    fn count_connections(&mut self) {
+        let result =
+            sampler::follow_connections(&mut self.kernel, &self.observed, &self.cgroup_root);
+        if let Err(error) = result {
+            tracing::error!(%error, "failed to follow the connections of a pod; it may sleep too early or not at all");
         }
     }
 
@@ -781,6 +801,9 @@ impl Agent {
         self.publish_gateways();
         self.update_redirects()?;
 
+        if let Err(error) = self.kernel.watch_commands() {
+            tracing::warn!(%error, "failed to watch commands; kubectl exec keeps no pod awake");
+        }
         self.kernel.attach(&self.attach_points())?;
         tracing::info!(pinned = self.pins.is_some(), "enforcing identity");
         self.publish_status();
@@ -852,16 +875,6 @@ impl Agent {
         self.kernel.set_logging(self.observed.is_kernel_log_enabled)
     }
 
-    /// Returns the pods whose connections are counted, with their cgroups.
-    fn counted_pods(&self) -> impl Iterator<Item = (&NodePod, CgroupId)> {
-        self.observed.local_pods().filter_map(|(pod, cgroup)| {
-            if pod.access.as_ref()?.is_sandboxed {
-                return None;
-            }
-            Some((pod, cgroup?.id))
-        })
-    }
-
     /// Updates the redirects and then samples the connections, so that no confirmation comes with
     /// an older sample.
     fn update_traffic(&mut self) -> Result<(), KernelError> {
@@ -876,24 +889,16 @@ impl Agent {
             Ok(plan) => (plan, Ok(())),
             Err(error) => (RedirectPlan::default(), Err(error)),
         };
-        // The use of other pods follows from their totals, and callers only provide names.
-        if self.counted_pods().any(|(pod, _)| pod.group.is_some())
-            && let Err(error) = self.sample_callers()
-        {
-            // An outdated sample could hide a caller.
-            self.gateways.publish_traffic(NodeTraffic::default());
-            return Err(error);
+        if !plan.closings.is_empty() {
+            self.traffic_period = Some(TRAFFIC_PERIOD);
         }
-        let mut connections: Vec<_> = self
-            .counted_pods()
-            .filter_map(|(pod, cgroup)| self.sample_connections(pod, cgroup))
-            .collect();
-        for report in &mut connections {
-            if let Some(limit) = connections::limit_members(report) {
-                let namespace = report.namespace.as_str().into();
-                self.observed.exceeded.insert(limit, namespace);
-            }
-        }
+
+        let sample = self
+            .sampler
+            .sample(&mut self.kernel, &self.observed, &self.enforced);
+        // An outdated sample could hide a caller.
+        let connections =
+            sample.inspect_err(|_| self.gateways.publish_traffic(NodeTraffic::default()))?;
 
         self.gateways.publish_traffic(NodeTraffic {
             connections,
@@ -901,72 +906,6 @@ impl Agent {
             handovers: plan.handovers,
         });
         result
-    }
-
-    fn sample_connections(&self, pod: &NodePod, cgroup: CgroupId) -> Option<PodConnections> {
-        let counts = self.kernel.connections.read(cgroup).ok()?;
-        let workloads = &self.enforced.workloads;
-
-        let report = self
-            .callers
-            .report(pod, cgroup, counts, workloads, kernel::now());
-        Some(report)
-    }
-
-    /// Reads the connections of each caller, and removes the entries of callers that are gone.
-    fn sample_callers(&mut self) -> Result<(), KernelError> {
-        let mut reading = self.kernel.connections.callers()?;
-        self.evict_callers(&mut reading)?;
-
-        let NodePolicy {
-            workloads, members, ..
-        } = &self.enforced;
-        let counts = &self.kernel.connections;
-        let pods = self
-            .observed
-            .local_pods()
-            .filter_map(|(pod, cgroup)| Some((cgroup?.id, pod)))
-            .collect();
-        self.callers
-            .update(reading, &pods, members, |caller| match caller {
-                CallerKey::Workload(identity) => workloads.contains_key(&identity),
-                CallerKey::Address(ip) => self.observed.pods.at_address(ip).next().is_some(),
-            });
-
-        for (pod, caller) in self.callers.expired(kernel::now()) {
-            // A running member may be connecting just now, and would then count as untracked.
-            if !members.contains_key(&caller) {
-                counts.remove_caller(pod, caller)?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Keeps room in the kernel's map of callers, at the expense of the namespace that uses most of
-    /// it. All connections to its pods then count as use, so none of them is stopped too early.
-    fn evict_callers(&mut self, reading: &mut CallerCounts) -> Result<(), KernelError> {
-        let pods = self.counted_pods();
-        let pods = pods.map(|(pod, cgroup)| (&pod.owner.namespace, cgroup));
-        let Some(namespace) = connections::crowding_namespace(reading, pods).cloned() else {
-            return Ok(());
-        };
-
-        let counts = &self.kernel.connections;
-        for (pod, cgroup) in self.counted_pods() {
-            if pod.owner.namespace != namespace {
-                continue;
-            }
-            for caller in reading.remove(&cgroup).unwrap_or_default().into_keys() {
-                counts.remove_caller(cgroup, caller)?;
-            }
-            let untracked = (CallerKey::UNTRACKED, counts.read(cgroup)?);
-            reading.insert(cgroup, [untracked].into());
-        }
-
-        self.observed
-            .exceeded
-            .insert(AgentLimit::Callers, namespace);
-        Ok(())
     }
 
     /// Writes the redirects to the kernel. Returns confirmations for the gateways, which wait until
@@ -1028,13 +967,9 @@ impl Agent {
         freezer.set_candidates(candidates);
     }
 
-    /// Reads the callers that were counted or denied, and reports the latter.
-    fn read_callers(&mut self) -> Result<(), KernelError> {
+    /// Reads the callers that were denied, and reports them.
+    fn read_denials(&mut self) -> Result<(), KernelError> {
         self.kernel.print_log();
-        // The members are not known before the first policy.
-        if self.is_attached {
-            self.sample_callers()?;
-        }
 
         let current = self.kernel.denials()?;
         for denial in denials::between(&self.denials, &current, &self.enforced.workloads) {

@@ -36,7 +36,7 @@ pub struct GroupOverview {
     /// CPU and memory requests that stopped and frozen pods leave to others now.
     #[serde(default, skip_serializing_if = "Resources::is_zero")]
     pub saved_requests: Resources,
-    /// The setting that each GitOps tool of the members needs.
+    /// The setting that each GitOps tool needs, and the members whose work may not wake the group.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub advice: Vec<String>,
     /// The members, sorted by name.
@@ -44,6 +44,21 @@ pub struct GroupOverview {
     /// The members that the last wake has started, the slowest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub last_wake: Vec<MemberWake>,
+    /// The latest request that has woken the group.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub woken_by: Option<MemberRequest>,
+}
+
+/// A request to a member.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "PascalCase")]
+pub struct MemberRequest {
+    /// Time of its arrival, in Unix milliseconds.
+    pub at: u64,
+    /// Name of the member.
+    pub member: String,
+    /// Its method, path, user agent and caller.
+    pub request: String,
 }
 
 impl GroupOverview {

@@ -144,6 +144,10 @@ impl WhyPage {
             self.push_title(&member.name, member.state, &label);
             wrap(&member.reason, &INDENT.repeat(2), &mut self.text);
         }
+        if let Some(woken) = &group.woken_by {
+            self.push_heading("Last request that woke it");
+            self.push_event(woken.at, format!("{}: {}", woken.member, woken.request), 1);
+        }
         self.push_last_wake(&group.last_wake);
         self.push_advice(&group.advice);
     }

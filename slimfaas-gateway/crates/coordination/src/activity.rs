@@ -165,10 +165,23 @@ impl PeerService for ActivityState {
 impl ActivityState {
     fn accept(&self, from: &str, request: Bytes) -> Result<(), DigestRejected> {
         let digest = Digest::decode(request)?;
+        self.publish_waking_requests(&digest);
+
         let mut remote = self.remote.lock();
         let changed = remote.accept(from, digest, clock::now())?;
         self.publish(&mut remote, &changed);
         Ok(())
+    }
+
+    fn publish_waking_requests(&self, digest: &Digest) {
+        let view = self.registry.view();
+        for reported in &digest.functions {
+            if let Some(request) = &reported.waking_request
+                && let Some(function) = view.function(&reported.id)
+            {
+                function.live.record_waking_request(request.clone());
+            }
+        }
     }
 
     /// Writes the peers' activity of some functions into the registry.

@@ -46,11 +46,11 @@ pub struct PodConnections {
     pub function: String,
     /// Name of the pod.
     pub pod: String,
-    /// Number of open connections.
+    /// Number of connections and commands that are in use.
     pub open: u32,
-    /// Number of further open connections, of gateways, the node and passive callers.
+    /// Number of further open connections: idle ones, and those of gateways, the node and monitors.
     pub passive: u32,
-    /// A number that changes whenever a connection begins or ends; zero if none has.
+    /// A number that changes with each use; zero if there was none.
     pub version: u64,
     /// Milliseconds since that last change.
     pub idle_ms: u64,

@@ -6,6 +6,7 @@
 pub mod autoscaler;
 pub mod freeze;
 pub mod group;
+pub mod monitor;
 pub mod operator;
 pub mod schedule;
 pub mod trigger;

@@ -9,13 +9,13 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::access::callback::CallbackUrl;
-use crate::access::path::PathPrefix;
 use crate::access::visibility::{
     CallerSelector, DirectAccess, EventSubscription, PathRule, Trust, Visibility,
 };
 use crate::codec::tagged;
 use crate::net::network::IpNetwork;
 use crate::queue::retry_budget::POSTPONEMENT_DEFAULT;
+use crate::scaling::monitor::MonitorRules;
 use crate::scaling::schedule::Schedule;
 use crate::time::cron::ConcurrencyPolicy;
 
@@ -240,10 +240,8 @@ pub struct WebSpec {
     pub affinity: Vec<AffinityKey>,
     /// Browsers get a page while the function starts.
     pub has_waiting_page: bool,
-    /// Paths whose requests neither wake the function nor keep it awake.
-    pub no_wake_paths: Vec<PathPrefix>,
-    /// Parts of `User-Agent` with the same effect, in lower case.
-    pub no_wake_user_agents: Vec<String>,
+    /// Requests that neither wake the function nor keep it awake.
+    pub monitors: MonitorRules,
 }
 
 /// One entry of `SlimFaas/SessionAffinity`.

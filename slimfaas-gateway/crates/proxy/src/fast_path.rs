@@ -37,6 +37,7 @@ use crate::client::timeouts::{Client, ClientStream};
 use crate::context::connection::Connection;
 use crate::context::trace;
 use crate::forward::dispatch::{Forwarded, forward, server_timing};
+use crate::forward::waking_request::{self, describe_http};
 use crate::forward::web::affinity::Placement;
 use crate::forward::web::{self, no_wake, waiting_page};
 use crate::queued::enqueue::{self, CallHead, LOGGED_BODY_BYTES_MAX};
@@ -297,6 +298,14 @@ async fn serve_sync_call(
     let mut outcome = begin_outcome(connection, &offer.request);
     let mut reply = FastPathReply::new(&offer.request, authorized.function());
     let function = authorized.function();
+    waking_request::record(connection, function, || {
+        let request = &offer.request;
+        describe_http(
+            &request.method,
+            request.path(),
+            request.header("user-agent"),
+        )
+    });
     outcome.record_activity(function);
 
     let client_address = || connection.client_behind(|| offer.request.forwarded_for());

@@ -13,4 +13,5 @@ mod retry;
 pub(crate) mod sync_call;
 pub(crate) mod tcp;
 pub(crate) mod wake;
+pub(crate) mod waking_request;
 pub(crate) mod web;

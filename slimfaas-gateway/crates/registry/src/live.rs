@@ -27,7 +27,11 @@ use crate::start::StartTrace;
 use crate::stats::FunctionStats;
 use crate::usage::QueueCounts;
 use crate::waits::WaitTargets;
+use crate::wake::WakingRequest;
 use crate::wake_timer::WakeTimer;
+
+/// Time after a waking request in which others are part of the same wake, in milliseconds.
+const SAME_WAKE_MS: u64 = 2000;
 
 /// The changing state of one function.
 #[derive(Default)]
@@ -54,6 +58,7 @@ pub struct Live {
     triggers: Mutex<Arc<TriggerResult>>,
     decision: Mutex<Arc<Decision>>,
     sleep_requested_at: Mutex<Option<Tick>>,
+    waking_request: Mutex<Option<WakingRequest>>,
     is_draining: AtomicBool,
     /// Notifies requests that wait for an endpoint, at each change of the function.
     changed: Notify,
@@ -101,6 +106,22 @@ impl Live {
     /// Returns the time of a [`Self::request_sleep`] that is still open.
     pub fn sleep_requested_at(&self) -> Option<Tick> {
         *self.sleep_requested_at.lock()
+    }
+
+    /// Records a request that has found the function asleep, at this gateway or at a peer.
+    pub fn record_waking_request(&self, request: WakingRequest) {
+        let mut last = self.waking_request.lock();
+        if last
+            .as_ref()
+            .is_none_or(|last| request.at.saturating_sub(last.at) >= SAME_WAKE_MS)
+        {
+            *last = Some(request);
+        }
+    }
+
+    /// Returns the latest request that has woken the function.
+    pub fn waking_request(&self) -> Option<WakingRequest> {
+        self.waking_request.lock().clone()
     }
 
     /// Returns whether this gateway leads a scale-down that waits for calls to end.

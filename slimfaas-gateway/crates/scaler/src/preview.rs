@@ -12,6 +12,21 @@ use crate::decide::{Reason, ScheduleAges, StayUp};
 use crate::group::{self, GroupMember, WakeProgress};
 use crate::input::{Moment, TrackedFunction};
 
+/// The risk of a member for which [`may_have_outbound_work`] holds, and its remedy.
+pub const OUTBOUND_WORK_ADVICE: &str = "work that arrives over an outbound connection, as from a \
+    tunnel or an outside broker, neither wakes the group nor keeps it awake; if there is such work, \
+    set SlimFaas/Function: \"false\" on the pod template";
+
+/// Returns whether a member sleeps although no client can call it.
+pub fn may_have_outbound_work(member: &Function) -> bool {
+    let sleep = member.plan.sleep;
+    let stops = matches!(
+        sleep.scale_to_zero,
+        ScaleToZero::AtOnce | ScaleToZero::AfterSwitch
+    );
+    stops && !sleep.has_service && !member.spec.has_routes && member.kind.operator_row().is_none()
+}
+
 /// The effect of a group's sleep on one member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MemberFate {

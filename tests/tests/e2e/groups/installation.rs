@@ -17,8 +17,8 @@ use crate::e2e::pods::{PodInfo, pod_processes};
 pub(super) const GATEWAY_REPLICAS: u32 = 2;
 const AGENT_VALUES: &str = "freezing.enabled=true,freezing.quietSeconds=5";
 const ADMIN_TOKEN: &str = "0123456789abcdef0123456789abcdef";
-/// Environment variable with the lifetime of Traefik's idle connections. Traefik's default of 90
-/// seconds would delay each sleep by as much.
+/// Environment variable with the lifetime of Traefik's idle connections. The default ends them before
+/// the servers do, which on a busy machine could lose a POST without any sleep.
 const INGRESS_IDLE_SECONDS: &str = "SLIMFAAS_INGRESS_IDLE_SECONDS";
 
 pub(super) struct Installation {

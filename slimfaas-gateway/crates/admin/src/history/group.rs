@@ -16,6 +16,7 @@ use slimfaas_scaler::explain::{
     Concern, Explanation, asleep_for, at_most, because, describe_calendar, span,
 };
 use slimfaas_scaler::gitops;
+use slimfaas_scaler::preview::{OUTBOUND_WORK_ADVICE, may_have_outbound_work};
 
 use super::History;
 use super::explanation::{caller_at, long_drain_left};
@@ -81,9 +82,10 @@ impl History {
                 .sum(),
             hours_slept: self.hours_slept(members),
             saved_requests: members.iter().map(|member| member.saved_requests()).sum(),
-            advice: gitops::advice(members.iter().filter_map(|member| member.workload.gitops)),
+            advice: advice(members),
             members: overviews,
             last_wake: last_wake::of_members(members),
+            woken_by: last_wake::waking_request(members),
         };
         group.reason = describe(&group, &outlook);
         Some(group)
@@ -108,6 +110,23 @@ impl History {
         let recorded = member.asleep_for(now_ms).unwrap_or_default();
         observed.asleep_secs.max(recorded.as_secs()).min(DAY_SECS)
     }
+}
+
+fn advice(members: &[Arc<Function>]) -> Vec<String> {
+    let mut advice = gitops::advice(members.iter().filter_map(|member| member.workload.gitops));
+
+    let uncalled: Vec<_> = members
+        .iter()
+        .filter(|member| may_have_outbound_work(member))
+        .map(|member| &*member.id.name)
+        .collect();
+    if !uncalled.is_empty() {
+        let names = uncalled.join(", ");
+        advice.push(format!(
+            "No Service leads to {names}: {OUTBOUND_WORK_ADVICE}."
+        ));
+    }
+    advice
 }
 
 fn member_overview(member: &Function, explanation: &Explanation) -> MemberOverview {

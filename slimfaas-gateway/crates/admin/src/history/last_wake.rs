@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use slimfaas_api::group::MemberWake;
+use slimfaas_api::group::{MemberRequest, MemberWake};
 use slimfaas_api::status::PhaseTiming;
 use slimfaas_model::scaling::workload::WakeStep;
 use slimfaas_platform::clock::Instant;
@@ -23,6 +23,19 @@ pub(super) fn of_members(members: &[Arc<Function>]) -> Vec<MemberWake> {
         .iter()
         .filter_map(|member| Some((&*member.id.name, member.live.wake_timer.last()?)));
     describe(timings.collect())
+}
+
+/// Returns the latest request that has woken one of the members.
+pub(super) fn waking_request(members: &[Arc<Function>]) -> Option<MemberRequest> {
+    let requests = members.iter().filter_map(|member| {
+        let request = member.live.waking_request()?;
+        Some(MemberRequest {
+            at: request.at,
+            member: member.id.name.to_string(),
+            request: request.text().to_owned(),
+        })
+    });
+    requests.max_by_key(|request| request.at)
 }
 
 fn describe(mut timings: Vec<(&str, WakeTiming)>) -> Vec<MemberWake> {

@@ -114,6 +114,9 @@ pub(super) struct FunctionRecord {
     #[serde(skip)]
     text_bytes: usize,
     cold_start: Option<StartReceipt>,
+    /// Time of the last waking request that has an entry.
+    #[serde(skip)]
+    woken_at: u64,
     #[serde(skip)]
     observation: Option<ScalerObservation>,
     #[serde(skip)]
@@ -252,6 +255,7 @@ impl FunctionRecord {
     pub(super) fn observe(&mut self, function: &Function, decision: &Decision, pass: ScalerPass) {
         let now = pass.unix_ms;
         let mut current = ScalerObservation::new(function, decision, pass.at);
+        self.import_waking_request(function);
 
         if let Some(before) = self.observation.take() {
             current.inherit(&before);
@@ -430,6 +434,21 @@ impl FunctionRecord {
 
     pub(super) fn is_empty(&self) -> bool {
         self.entries.is_empty()
+    }
+
+    fn import_waking_request(&mut self, function: &Function) {
+        if let Some(request) = function.live.waking_request()
+            && request.at != self.woken_at
+        {
+            self.woken_at = request.at;
+            let details = Some(request.text().to_owned());
+            self.add(
+                request.at,
+                HistoryKind::Scaled,
+                "Woken by a request",
+                details,
+            );
+        }
     }
 
     /// Imports the last cold start that a request has recorded.

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Pod as PodObject, PodSpec};
 use kube::ResourceExt;
@@ -23,6 +24,7 @@ use slimfaas_model::plan::{
     ServiceBinding, WorkloadLifecycle, WorkloadTraits,
 };
 use slimfaas_model::scaling::group::GroupId;
+use slimfaas_model::scaling::monitor::MonitorRules;
 use slimfaas_model::spec::FunctionSpec;
 
 use crate::limits::AgentLimit;
@@ -107,6 +109,10 @@ pub(crate) struct PodAccess {
     pub(crate) passive: Vec<CallerSelector>,
     /// Networks of unidentified clients whose connections do not keep the function awake.
     pub(crate) passive_networks: Vec<IpNetwork>,
+    /// Requests that do not keep the function awake.
+    pub(crate) monitors: MonitorRules,
+    /// The longest timeout of the pod's exec probes.
+    pub(crate) probe_timeout: Duration,
     /// Ports that every caller may connect to.
     pub(crate) open_ports: Vec<u16>,
     /// Ports that serve metrics.
@@ -140,6 +146,8 @@ impl PodAccess {
             allowed: resolve_callers(&function.allowed_callers, namespace),
             passive: resolve_callers(&function.passive_callers, namespace),
             passive_networks: function.passive_networks.clone(),
+            monitors: function.web.monitors.clone(),
+            probe_timeout: local.probe_timeout,
             open_ports: open_ports.collect(),
             scrape_ports: local.scrape_ports.clone(),
             // The call ports depend on the Services, so `PlannedPod::replan` sets them.
@@ -294,6 +302,7 @@ pub(super) struct PlannedPod {
     labels: BTreeMap<String, String>,
     own_annotations: BTreeMap<String, String>,
     is_sandboxed: bool,
+    probe_timeout: Duration,
     scrape_ports: Vec<u16>,
     /// The details for the freezer, in case the pod opts in.
     freezable: Option<Freezable>,
@@ -317,6 +326,7 @@ impl WatchedPod {
             labels: object.labels().clone(),
             own_annotations: annotations::relevant(object.annotations()),
             is_sandboxed: is_sandboxed(pod_spec),
+            probe_timeout: exec_probe_timeout(pod_spec),
             scrape_ports: scrape_ports(object, &facts.ports),
             freezable: freezable(object),
         })))
@@ -450,6 +460,25 @@ fn resolve_callers(callers: &[CallerSelector], namespace: &str) -> Vec<CallerSel
 fn is_sandboxed(spec: &PodSpec) -> bool {
     let runtime = spec.runtime_class_name.as_deref().unwrap_or_default();
     SANDBOXES.iter().any(|name| runtime.contains(name))
+}
+
+fn exec_probe_timeout(spec: &PodSpec) -> Duration {
+    let containers = spec
+        .containers
+        .iter()
+        .chain(spec.init_containers.iter().flatten());
+    let seconds = containers
+        .flat_map(|container| {
+            [
+                &container.startup_probe,
+                &container.readiness_probe,
+                &container.liveness_probe,
+            ]
+        })
+        .flatten()
+        .filter(|probe| probe.exec.is_some())
+        .map(|probe| probe.timeout_seconds.unwrap_or(1).unsigned_abs());
+    Duration::from_secs(seconds.max().unwrap_or(0).into())
 }
 
 /// Returns at most one port more than the limit, which shows that the limit is exceeded.

@@ -1,8 +1,8 @@
-//! Attaches programs to cgroups by pinnable kernel links. Calls bpf(2) directly, because aya does
+//! Attaches programs by pinnable kernel links. Calls bpf(2) directly, because aya does
 //! not expose the links of some program types.
 #![expect(unsafe_code, reason = "bpf(2) has no safe wrapper for this")]
 
-use std::ffi::CString;
+use std::ffi::{CStr, CString};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
@@ -11,6 +11,7 @@ use std::path::Path;
 const BPF_OBJ_PIN: libc::c_int = 6;
 const BPF_OBJ_GET: libc::c_int = 7;
 const BPF_PROG_QUERY: libc::c_int = 16;
+const BPF_RAW_TRACEPOINT_OPEN: libc::c_int = 17;
 const BPF_LINK_CREATE: libc::c_int = 28;
 const BPF_LINK_DETACH: libc::c_int = 34;
 
@@ -32,6 +33,13 @@ struct ObjectPin {
     path: u64,
     object: u32,
     flags: u32,
+}
+
+#[repr(C)]
+struct TracepointOpen {
+    name: u64,
+    program: u32,
+    padding: u32,
 }
 
 #[repr(C)]
@@ -74,6 +82,19 @@ pub(crate) fn create_link(
     Ok(unsafe { OwnedFd::from_raw_fd(link) })
 }
 
+/// Attaches a program to a raw tracepoint, for as long as the link is open or pinned.
+pub(crate) fn open_tracepoint(program: BorrowedFd<'_>, name: &CStr) -> io::Result<OwnedFd> {
+    let mut attributes = TracepointOpen {
+        name: name.as_ptr() as u64,
+        program: raw_fd(program),
+        padding: 0,
+    };
+
+    let link = bpf(BPF_RAW_TRACEPOINT_OPEN, &mut attributes)?;
+    // SAFETY: the call has just opened it, and nothing else owns it.
+    Ok(unsafe { OwnedFd::from_raw_fd(link) })
+}
+
 /// Keeps a link open until its file in a bpffs is removed.
 pub(crate) fn pin(link: &OwnedFd, path: &Path) -> io::Result<()> {
     let path = CString::new(path.as_os_str().as_bytes())?;
@@ -86,7 +107,7 @@ pub(crate) fn pin(link: &OwnedFd, path: &Path) -> io::Result<()> {
 }
 
 /// Detaches a pinned link immediately; removing its file alone would detach it later. A link whose
-/// cgroup no longer exists is already detached.
+/// cgroup no longer exists is already detached, and that of a tracepoint ends only with its file.
 pub(crate) fn detach_pinned(path: &Path) -> io::Result<()> {
     let path = CString::new(path.as_os_str().as_bytes())?;
     let mut attributes = ObjectPin {
@@ -102,7 +123,9 @@ pub(crate) fn detach_pinned(path: &Path) -> io::Result<()> {
         link: raw_fd(link.as_fd()),
     };
     match bpf(BPF_LINK_DETACH, &mut detach) {
-        Err(error) if error.raw_os_error() != Some(libc::ENOLINK) => Err(error),
+        Err(error) if !matches!(error.raw_os_error(), Some(libc::ENOLINK | libc::EOPNOTSUPP)) => {
+            Err(error)
+        }
         _ => Ok(()),
     }
 }

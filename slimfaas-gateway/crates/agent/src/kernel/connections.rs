@@ -1,18 +1,23 @@
 //! The maps in which the programs count the connections of functions' pods.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use aya::Ebpf;
 use parking_lot::Mutex;
 use slimfaas_ebpf::contract::{
-    CALLERS_MAX, ConnectionKey, ConnectionKind, ConnectionOrigin, Connections, SOURCES_MAX,
-    map_names,
+    CALLERS_MAX, CallerConnections, ConnectionKey, ConnectionKind, ConnectionOrigin, Connections,
+    Identity, REQUEST_HEAD_BYTES, RequestSlot, SAMPLES_MAX, SOURCES_MAX, SampledRequest, map_names,
 };
 
 use super::error::KernelError;
 use super::maps::{KernelMap, address, source_address};
 use crate::connections;
 use crate::connections::{CallerCounts, CallerKey};
+use crate::requests::RequestSample;
+
+type CallerBytes = [u8; size_of::<CallerConnections>()];
+type SampleBytes = [u8; size_of::<SampledRequest>() + REQUEST_HEAD_BYTES];
 
 /// The open connections of pods, by the inode number of their cgroup. The main loop and the freezer
 /// share a clone.
@@ -21,8 +26,10 @@ pub(crate) struct ConnectionCounts(Arc<CountMaps>);
 
 struct CountMaps {
     pods: Mutex<KernelMap<u64, [u8; size_of::<Connections>()]>>,
-    callers: Mutex<KernelMap<[u8; size_of::<ConnectionOrigin>()], [u8; size_of::<Connections>()]>>,
-    sources: Mutex<KernelMap<[u8; size_of::<ConnectionKey>()], [u8; size_of::<Connections>()]>>,
+    callers: Mutex<KernelMap<[u8; size_of::<ConnectionOrigin>()], CallerBytes>>,
+    sources: Mutex<KernelMap<[u8; size_of::<ConnectionKey>()], CallerBytes>>,
+    samples: Mutex<KernelMap<[u8; size_of::<RequestSlot>()], SampleBytes>>,
+    sampled_pods: Mutex<KernelMap<u64, u8>>,
 }
 
 impl ConnectionCounts {
@@ -30,10 +37,14 @@ impl ConnectionCounts {
         let pods = Mutex::new(KernelMap::take(ebpf, map_names::CONNECTIONS)?);
         let callers = Mutex::new(KernelMap::take(ebpf, map_names::CALLER_COUNTS)?);
         let sources = Mutex::new(KernelMap::take(ebpf, map_names::SOURCES)?);
+        let samples = Mutex::new(KernelMap::take(ebpf, map_names::SAMPLES)?);
+        let sampled_pods = Mutex::new(KernelMap::take(ebpf, map_names::SAMPLED_PODS)?);
         Ok(Self(Arc::new(CountMaps {
             pods,
             callers,
             sources,
+            samples,
+            sampled_pods,
         })))
     }
 
@@ -56,6 +67,20 @@ impl ConnectionCounts {
             if !counted.contains_key(&pod) {
                 map.insert(&pod, &Connections::default().to_bytes())?;
             }
+        }
+        Ok(())
+    }
+
+    /// Samples the requests to exactly these pods.
+    pub(crate) fn set_sampled(&self, pods: &BTreeSet<u64>) -> Result<(), KernelError> {
+        let mut map = self.0.sampled_pods.lock();
+        let former: BTreeSet<_> = map.read(|pod| pod, drop)?.into_keys().collect();
+
+        for pod in former.difference(pods) {
+            map.remove(pod)?;
+        }
+        for pod in pods.difference(&former) {
+            map.insert(pod, &1)?;
         }
         Ok(())
     }
@@ -88,7 +113,7 @@ impl ConnectionCounts {
         let mut all = CallerCounts::new();
         for (pod, caller, counts) in identified.chain(unidentified) {
             if totals.contains_key(&pod) {
-                let counts = Connections::from_bytes(&counts);
+                let counts = CallerConnections::from_bytes(&counts);
                 all.entry(pod).or_default().insert(caller, counts);
             } else {
                 self.remove_caller(pod, caller)?;
@@ -99,11 +124,42 @@ impl ConnectionCounts {
             let callers = all.entry(pod).or_default();
             let untracked = connections::untracked(total, callers);
             // A difference may also come from a connection that ended between the readings.
-            if is_full || (untracked.direct > 0 && self.read(pod)? == total) {
+            if is_full || (untracked.open > 0 && self.read(pod)? == total) {
                 callers.insert(CallerKey::UNTRACKED, untracked);
             }
         }
         Ok(all)
+    }
+
+    /// Reads the requests that may come from monitors.
+    pub(crate) fn samples(&self) -> Result<Vec<RequestSample>, KernelError> {
+        let entries = self.0.samples.lock().sample(SAMPLES_MAX)?;
+
+        let mut samples = Vec::new();
+        for (key, value) in &entries {
+            let (request, head) = value.split_first_chunk().expect("the value has both parts");
+            let slot = RequestSlot::from_bytes(key);
+            let request = SampledRequest::from_bytes(request);
+            let caller = match slot.caller {
+                Identity::NONE => CallerKey::Address(address(request.source.to_bytes())),
+                identity => CallerKey::Workload(identity),
+            };
+            let head = head
+                .get(..request.len as usize)
+                .unwrap_or_default()
+                .to_vec();
+            samples.push(RequestSample {
+                slot,
+                caller,
+                request,
+                head,
+            });
+        }
+        Ok(samples)
+    }
+
+    pub(crate) fn remove_sample(&self, slot: RequestSlot) -> Result<(), KernelError> {
+        self.0.samples.lock().remove(&slot.to_bytes())
     }
 
     pub(crate) fn remove_caller(&self, pod: u64, caller: CallerKey) -> Result<(), KernelError> {
@@ -117,6 +173,7 @@ impl ConnectionCounts {
                 let key = ConnectionKey::without_ports(pod, source_address(ip));
                 self.0.sources.lock().remove(&key.to_bytes())
             }
+            CallerKey::Command => Ok(()),
         }
     }
 }

@@ -78,6 +78,9 @@ pub enum KernelError {
     /// The reader of the programs' log could not be set up.
     #[error("cannot read the log of the eBPF programs: {0}")]
     Log(Box<aya_log::Error>),
+    /// The description of the kernel's types is missing or not understood.
+    #[error("cannot read the kernel's BTF: {0} (it needs CONFIG_DEBUG_INFO_BTF)")]
+    Btf(#[source] io::Error),
     /// The number of CPUs, which per-CPU maps need, is unknown.
     #[error("cannot count the CPUs: {0}")]
     CpuCount(#[source] io::Error),

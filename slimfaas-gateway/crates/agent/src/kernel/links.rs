@@ -22,7 +22,7 @@ pub(super) fn attach(
         .map_err(|error| KernelError::link(program.name, "attach", error))
 }
 
-pub(super) struct CgroupLinks {
+pub(super) struct ProgramLinks {
     /// Directory for pinning; with `None`, links end with this process.
     pins: Option<Pins>,
     /// The pins of this start; created with the first link.
@@ -31,7 +31,7 @@ pub(super) struct CgroupLinks {
     links: BTreeMap<String, Option<OwnedFd>>,
 }
 
-impl CgroupLinks {
+impl ProgramLinks {
     pub(super) const fn new(pins: Option<Pins>) -> Self {
         Self {
             pins,
@@ -48,7 +48,16 @@ impl CgroupLinks {
         fd: BorrowedFd<'_>,
         cgroup: &Path,
     ) -> Result<(), KernelError> {
-        let link = attach(program, fd, cgroup)?;
+        self.keep(name, program, attach(program, fd, cgroup)?)
+    }
+
+    /// Pins a link with this `name`, or else keeps it open.
+    pub(super) fn keep(
+        &mut self,
+        name: &str,
+        program: Attachment,
+        link: OwnedFd,
+    ) -> Result<(), KernelError> {
         let Some(pins) = &self.pins else {
             self.links.insert(name.to_owned(), Some(link));
             return Ok(());

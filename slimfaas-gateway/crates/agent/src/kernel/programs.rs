@@ -10,10 +10,12 @@ use super::error::KernelError;
 
 // Values of the kernel's `enum bpf_attach_type`.
 const BPF_CGROUP_INET_INGRESS: u32 = 0;
+const BPF_CGROUP_INET_EGRESS: u32 = 1;
 const BPF_CGROUP_SOCK_OPS: u32 = 3;
 const BPF_CGROUP_INET4_CONNECT: u32 = 10;
 const BPF_CGROUP_INET6_CONNECT: u32 = 11;
 const BPF_CGROUP_GETSOCKOPT: u32 = 21;
+const BPF_TRACE_RAW_TP: u32 = 23;
 
 const INSTRUCTION_BYTES: u32 = 8;
 
@@ -39,7 +41,14 @@ pub(super) const GUARD: Attachment = Attachment::new(program_names::GUARD, BPF_C
 pub(super) const ARRIVALS: Attachment =
     Attachment::new(program_names::ARRIVALS, BPF_CGROUP_INET_INGRESS);
 
-/// Returns the programs that every agent loads.
+/// The programs that follow requests and responses. They attach only to counted pods, and
+/// in this order, since responses alone would let a connection with a request look idle.
+pub(super) const EXCHANGES: [Attachment; 2] = [
+    Attachment::new(program_names::REQUESTS, BPF_CGROUP_INET_INGRESS),
+    Attachment::new(program_names::RESPONSES, BPF_CGROUP_INET_EGRESS),
+];
+
+/// Returns the programs that every agent attaches.
 pub(super) fn required() -> impl Iterator<Item = Attachment> {
     AT_ROOT.into_iter().chain(CONNECT).chain([GUARD])
 }
@@ -68,6 +77,10 @@ impl Attachment {
         Self { name, attach_type }
     }
 
+    pub(super) const fn tracepoint(name: &'static str) -> Self {
+        Self::new(name, BPF_TRACE_RAW_TP)
+    }
+
     /// Loads the program into the kernel, which runs the verifier.
     pub(super) fn load(self, ebpf: &mut Ebpf) -> Result<(), KernelError> {
         let program = ebpf
@@ -79,6 +92,7 @@ impl Attachment {
             Program::SockOps(program) => program.load(),
             Program::CgroupSockopt(program) => program.load(),
             Program::CgroupSkb(program) => program.load(),
+            Program::RawTracePoint(program) => program.load(),
             _ => Err(ProgramError::UnexpectedProgramType),
         };
         loaded.map_err(|error| KernelError::program(self.name, "load", error))

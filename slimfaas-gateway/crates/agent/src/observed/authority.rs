@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use slimfaas_kube_objects::installation::Installation;
+use slimfaas_kube_objects::installation::{DeclaredNamespaces, Installation};
 use slimfaas_platform::clock::Instant;
 
 use crate::api_server::objects::{
@@ -579,15 +579,26 @@ impl AuthorityCache {
         limited
     }
 
+    /// Returns whether an installation says that it serves a namespace, which grants nothing.
+    pub(crate) fn is_declared(&self, name: &str) -> bool {
+        let accounts = self.installations.values();
+        let mut declarations = accounts.filter_map(|account| account.declared.as_ref());
+        declarations.any(|declared| self.is_among(name, declared))
+            || self.installed_in(name).next().is_some()
+    }
+
+    fn is_among(&self, name: &str, declared: &DeclaredNamespaces) -> bool {
+        let labels = self.labels.get(name);
+        let has_label = |label| labels.is_some_and(|found| found.labels.contains(label));
+        declared.names.contains(name) || declared.label.as_ref().is_some_and(has_label)
+    }
+
     /// Returns the installations that declare a namespace.
     fn installations_declaring(
         &self,
         name: &str,
         namespace: &TrackedNamespace,
     ) -> impl Iterator<Item = (&Installation, &InstallationAccount)> {
-        let labels = self.labels.get(name);
-        let has_label =
-            move |label: &String| labels.is_some_and(|found| found.labels.contains(label));
         // An installation that declares nothing may serve any namespace. That of another
         // installation is unlikely, so it is only reviewed where a guard would reject the gateway.
         let may_be_undeclared = namespace.is_local || self.installed_in(name).next().is_none();
@@ -596,10 +607,7 @@ impl AuthorityCache {
             .iter()
             .filter(move |(installation, account)| {
                 let is_declared = match &account.declared {
-                    Some(declared) => {
-                        declared.names.contains(name)
-                            || declared.label.as_ref().is_some_and(has_label)
-                    }
+                    Some(declared) => self.is_among(name, declared),
                     None => may_be_undeclared,
                 };
                 is_declared || *installation.namespace == *name

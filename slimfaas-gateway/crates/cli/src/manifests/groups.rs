@@ -13,9 +13,11 @@ use slimfaas_model::plan::{Conflict, PodDrain, ScaleToZero};
 use slimfaas_model::scaling::group::DEFAULT_GRACE_PERIOD;
 use slimfaas_registry::view::Function;
 use slimfaas_scaler::explain::because;
-use slimfaas_scaler::preview::{MemberFate, preview_stop};
+use slimfaas_scaler::preview::{
+    MemberFate, OUTBOUND_WORK_ADVICE, may_have_outbound_work, preview_stop,
+};
 
-use super::finding::Finding;
+use super::finding::{Finding, Severity};
 use super::inventory::Inventory;
 use super::manifest::{
     is_scalable, items, kind, name, namespace, pod_labels, pod_template, slimfaas_annotations,
@@ -146,6 +148,10 @@ pub(super) fn preview(
                 .push((object, member));
             examine_api_use(inventory, object, findings);
             examine_webhooks(inventory, object, findings);
+            if may_have_outbound_work(member) {
+                let message = format!("has no Service: {OUTBOUND_WORK_ADVICE}");
+                findings.push(Finding::new(Severity::Note, object, message));
+            }
         } else if let Some(exclusion) = exclusion(inventory, object) {
             if !matches!(exclusion, Exclusion::OptsOut | Exclusion::Infrastructure) {
                 findings.push(Finding::warning(object, &exclusion));

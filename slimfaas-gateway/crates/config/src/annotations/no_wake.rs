@@ -24,8 +24,8 @@ enum NoWakeRule {
 pub(super) fn read(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
     for rule in short_list(draft, from, ALLOWED, parse_rule) {
         match rule {
-            NoWakeRule::Path(prefix) => draft.spec.web.no_wake_paths.push(prefix),
-            NoWakeRule::UserAgent(part) => draft.spec.web.no_wake_user_agents.push(part),
+            NoWakeRule::Path(prefix) => draft.spec.web.monitors.paths.push(prefix),
+            NoWakeRule::UserAgent(part) => draft.spec.web.monitors.user_agents.push(part),
             NoWakeRule::Caller(selector) => draft.spec.passive_callers.push(selector),
             NoWakeRule::Network(network) => draft.spec.passive_networks.push(network),
         }
@@ -62,8 +62,8 @@ mod tests {
         check(
             &[("NoWake", "Path:/health, useragent: Kuma, Caller:tools/*")],
             |spec| {
-                spec.web.no_wake_paths = vec![PathPrefix::new("/health")];
-                spec.web.no_wake_user_agents = vec!["kuma".to_owned()];
+                spec.web.monitors.paths = vec![PathPrefix::new("/health")];
+                spec.web.monitors.user_agents = vec!["kuma".to_owned()];
                 spec.passive_callers = vec![CallerSelector::parse("tools/*").unwrap()];
             },
             &[],
@@ -108,7 +108,7 @@ mod tests {
     fn surplus_entries_are_reported() {
         check(
             &[("NoWake", &"UserAgent:Kuma,,".repeat(17))],
-            |spec| spec.web.no_wake_user_agents = vec!["kuma".to_owned(); 16],
+            |spec| spec.web.monitors.user_agents = vec!["kuma".to_owned(); 16],
             &["SlimFaas/NoWake: found more than 16 entries; the rest is ignored"],
         );
     }

@@ -388,8 +388,8 @@ pub(super) const ANNOTATIONS: &[Annotation] = &[
         default: "empty",
         doc: "Traffic that neither wakes the function nor keeps it awake. `Path:` and \
               `UserAgent:` select [GET and HEAD \
-              requests](../guides/web-applications.md#requests-that-do-not-wake) through the \
-              gateway. `Caller:` selects the connections of a [caller](#callers) to the function's \
+              requests](../guides/web-applications.md#requests-that-do-not-wake). \
+              `Caller:` selects the connections of a [caller](#callers) to the function's \
               pods and [Services](../guides/services.md), and `Network:` those of [clients outside \
               of the cluster](../guides/services.md#health-checks).",
         read: no_wake::read,

@@ -1,9 +1,10 @@
 //! The activity digest that gateways send each other. Pure.
 //!
 //! ```text
-//! digest   = version:u8=2 run:u64 sequence now scope:u8 count function…
-//! function = namespace:text name:text called in_flight waiting ended busy
+//! digest   = version:u8=3 run:u64 sequence now scope:u8 count function…
+//! function = namespace:text name:text called in_flight waiting ended busy waking
 //!            (an empty namespace: the previous one)
+//! waking   = description:text unix_millis   (an empty text, without a time: none)
 //! text     = length:u8 bytes
 //! other numbers: LEB128
 //! ```
@@ -18,8 +19,9 @@ use slimfaas_model::codec::{DecodeError, Reader, Writer};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::stats::Work;
 use slimfaas_platform::clock::Tick;
+use slimfaas_registry::wake::WakingRequest;
 
-const VERSION: u8 = 2;
+const VERSION: u8 = 3;
 
 /// Typical sizes in bytes, for the capacity of a buffer.
 const HEADER_BYTES: usize = 32;
@@ -55,6 +57,8 @@ pub(crate) struct FunctionActivity {
     pub waiting: u32,
     /// Total work since the sender's process started, if the function scales by demand.
     pub work: Work,
+    /// The request that has just woken the function, for the history.
+    pub waking_request: Option<WakingRequest>,
 }
 
 impl Digest {
@@ -160,6 +164,14 @@ impl FunctionActivity {
         out.number(self.waiting.into());
         out.number(self.work.ended);
         out.number(self.work.busy_millis);
+
+        match &self.waking_request {
+            Some(request) if fits(request.text()) => {
+                write_text(out, request.text());
+                out.number(request.at);
+            }
+            _ => write_text(out, ""),
+        }
     }
 
     /// Decodes one function. An empty namespace on the wire repeats that of the `previous` one.
@@ -177,6 +189,10 @@ impl FunctionActivity {
         let ended = reader.number()?;
         let busy_millis = reader.number()?;
         let work = Work { ended, busy_millis };
+        let waking_request = match read_text(reader)? {
+            Some(text) => Some(WakingRequest::new(reader.number()?, &text)),
+            None => None,
+        };
 
         Ok(Self {
             id: FunctionId { namespace, name },
@@ -184,6 +200,7 @@ impl FunctionActivity {
             in_flight,
             waiting,
             work,
+            waking_request,
         })
     }
 }
@@ -233,6 +250,7 @@ mod tests {
             in_flight,
             waiting,
             work,
+            waking_request: None,
         }
     }
 
@@ -272,12 +290,13 @@ mod tests {
         };
         let busy = FunctionActivity {
             work,
+            waking_request: Some(WakingRequest::new(9, "G")),
             ..function("a", "f", 300, 1, 0)
         };
         let bytes = [
-            &[2, 0, 0, 0, 0, 0, 0, 0, 7, 1, 0xad, 2, 3, 2][..],
-            &[1, b'a', 1, b'f', 0xac, 2, 1, 0, 5, 0xac, 2],
-            &[0, 1, b'g', 0, 0, 2, 0, 0],
+            &[3, 0, 0, 0, 0, 0, 0, 0, 7, 1, 0xad, 2, 3, 2][..],
+            &[1, b'a', 1, b'f', 0xac, 2, 1, 0, 5, 0xac, 2, 1, b'G', 9],
+            &[0, 1, b'g', 0, 0, 2, 0, 0, 0],
         ]
         .concat();
         let both = first_part(vec![busy, function("a", "g", 0, 0, 2)]);
@@ -287,9 +306,9 @@ mod tests {
         let long = "n".repeat(200);
         let digest = changes(vec![function("a", &long, 0, 0, 0)]);
         let bytes = [
-            &[2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 1, b'a', 200],
+            &[3, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 1, b'a', 200],
             long.as_bytes(),
-            &[0; 5],
+            &[0; 6],
         ]
         .concat();
         assert_eq!(digest.encode(), bytes);

@@ -3,11 +3,14 @@
 use std::collections::BTreeMap;
 
 use slimfaas_model::function::FunctionId;
-use slimfaas_platform::clock::Tick;
+use slimfaas_platform::clock::{self, Tick};
 use slimfaas_registry::live::Live;
 use slimfaas_registry::view::View;
 
 use crate::activity::digest::{FUNCTIONS_MAX, FunctionActivity, Scope};
+
+/// Time for which digests include the request that has woken a function, in milliseconds.
+const WAKING_REQUEST_MS: u64 = 10_000;
 
 #[derive(Default)]
 pub(super) struct LocalActivity {
@@ -126,6 +129,9 @@ fn read(id: &FunctionId, live: &Live) -> FunctionActivity {
         in_flight: live.calls.in_flight.get(),
         waiting: live.calls.waiting.get(),
         work: live.calls.work.read(),
+        waking_request: live
+            .waking_request()
+            .filter(|request| clock::unix_millis().abs_diff(request.at) < WAKING_REQUEST_MS),
     }
 }
 

@@ -345,6 +345,7 @@ mod tests {
             in_flight,
             waiting: 0,
             work,
+            waking_request: None,
         });
 
         Digest {

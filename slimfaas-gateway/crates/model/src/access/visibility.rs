@@ -112,6 +112,11 @@ impl CallerSelector {
         })
     }
 
+    /// Returns whether the selector includes a workload.
+    pub fn selects(&self, namespace: &str, workload: &str) -> bool {
+        self.namespace == namespace && self.workload.as_ref().is_none_or(|name| name == workload)
+    }
+
     /// Returns the selector with `namespace` in place of an empty one.
     pub fn relative_to(&self, namespace: &str) -> Self {
         let namespace = if self.namespace.is_empty() {

@@ -5,6 +5,7 @@ use std::rc::Rc;
 
 use http::{HeaderMap, HeaderName, HeaderValue, Response, header, request};
 use slimfaas_model::function::FunctionId;
+use slimfaas_model::scaling::monitor::SCRAPE_HEADER;
 use slimfaas_model::spec::UpstreamProtocol;
 use slimfaas_platform::clock::Tick;
 use slimfaas_registry::start::ColdStart;
@@ -12,6 +13,7 @@ use slimfaas_registry::view::Function;
 
 use super::dispatch::{self, Forwarded, server_timing};
 use super::retry;
+use super::waking_request::{self, describe_http};
 use super::web::affinity::{Placement, Session};
 use super::web::mount::Mount;
 use super::web::no_wake::{self, PassiveReason};
@@ -31,9 +33,6 @@ use crate::upstream::outbound::{self, Outbound};
 use crate::upstream::slot::SlotUse;
 use crate::upstream::upgrade;
 use crate::wire::headers;
-
-/// Prometheus and compatible collectors send this header with each scrape.
-const SCRAPE_HEADER: &str = "x-prometheus-scrape-timeout-seconds";
 
 /// Answers in place of the function where its annotations say so, and forwards the call otherwise.
 /// `pending_events` counts the undelivered events of a function.
@@ -58,6 +57,14 @@ pub(crate) async fn serve(
             return outcome.answer_or_reject(response);
         }
     } else {
+        waking_request::record(&connection, function, || {
+            let user_agent = head.headers.get(header::USER_AGENT);
+            describe_http(
+                &head.method,
+                head.uri.path(),
+                user_agent.map(HeaderValue::as_bytes),
+            )
+        });
         outcome.record_activity(function);
     }
 
@@ -296,24 +303,26 @@ fn passive_reason(
     head: &request::Parts,
 ) -> Option<PassiveReason> {
     let headers = &head.headers;
-    if let Some(service) = &connection.service {
-        if headers.contains_key(SCRAPE_HEADER) {
-            return Some(PassiveReason::ExemptCaller);
-        }
-        if connection.is_member(function) {
-            return Some(PassiveReason::Member);
-        }
-        if service.authorization.is_passive() {
-            return Some(PassiveReason::ExemptCaller);
-        }
+    let is_scrape = || headers.contains_key(SCRAPE_HEADER);
+    if connection.service.is_some() && connection.is_member(function) && !is_scrape() {
+        return Some(PassiveReason::Member);
     }
 
-    no_wake::monitor_reason(
+    let listed = no_wake::monitor_reason(
         &function.spec.web,
         &head.method,
         || call.path.clone(),
         || headers.get(header::USER_AGENT).map(HeaderValue::as_bytes),
-    )
+    );
+    match (listed, &connection.service) {
+        (Some(PassiveReason::MonitoredPath), _) if is_scrape() => {
+            Some(PassiveReason::MonitoredScrape)
+        }
+        (None, Some(service)) if is_scrape() || service.authorization.is_passive() => {
+            Some(PassiveReason::ExemptCaller)
+        }
+        _ => listed,
+    }
 }
 
 /// Redirects a browser from `/function/name` to `/function/name/`.

@@ -12,7 +12,7 @@ use slimfaas_platform::net::{self, TcpStream};
 use slimfaas_registry::view::{Endpoint, Function};
 
 use super::web::affinity::Placement;
-use super::{dispatch, held_caller};
+use super::{dispatch, held_caller, waking_request};
 use crate::authorize::call::{AuthorizedCall, RequestSender};
 use crate::authorize::role::CallerRole;
 use crate::authorize::service::ServiceAuthorization;
@@ -128,6 +128,7 @@ pub(crate) async fn relay(
         outcome.attribute_without_waking(&function);
         SlotUse::Passive
     } else {
+        waking_request::record(connection, &function, || "a TCP connection".to_owned());
         outcome.record_activity(&function);
         SlotUse::Synchronous
     };

@@ -186,7 +186,7 @@ async fn until_serving(
     }
 }
 
-fn check_not_stopped(function: &Function) -> Result<(), Rejection> {
+pub(super) fn check_not_stopped(function: &Function) -> Result<(), Rejection> {
     if function.spec.pause == Some(Pause::Stopped) {
         return Err(Rejection::Paused);
     }
@@ -197,7 +197,7 @@ fn check_not_stopped(function: &Function) -> Result<(), Rejection> {
 }
 
 /// Returns whether the function's group, or else the function itself, should be running.
-fn is_up(function: &Function) -> bool {
+pub(super) fn is_up(function: &Function) -> bool {
     match &function.live.decision().group {
         Some(group) => group.phase.is_up(),
         None => function.replicas_requested > 0,

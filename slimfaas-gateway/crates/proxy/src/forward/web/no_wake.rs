@@ -3,6 +3,7 @@
 use http::{HeaderValue, Method, Response, StatusCode, header};
 use slimfaas_model::access::path::RequestPath;
 use slimfaas_model::scaling::freeze::MayFreeze;
+use slimfaas_model::scaling::monitor::MonitorMatch;
 use slimfaas_model::spec::WebSpec;
 use slimfaas_registry::view::Function;
 
@@ -15,6 +16,8 @@ use crate::wire::headers::STATE;
 pub(crate) enum PassiveReason {
     /// The owner has listed its path, for which a sleeping function counts as healthy.
     MonitoredPath,
+    /// It scrapes a listed path, and gets no metrics from a sleeping function.
+    MonitoredScrape,
     /// Its user agent is listed. Any client can send that for any path, such as the one that a
     /// proxy asks whether a user is signed in, so the gateway reports no success.
     MonitorAgent,
@@ -25,7 +28,6 @@ pub(crate) enum PassiveReason {
 }
 
 /// Returns whether the request matches the function's no-wake paths or user agents, and which.
-/// `path` and `user_agent` are lazy, since most functions configure neither.
 pub(crate) fn monitor_reason<'a>(
     spec: &WebSpec,
     method: &Method,
@@ -37,29 +39,10 @@ pub(crate) fn monitor_reason<'a>(
         return None;
     }
 
-    let prefixes = &spec.no_wake_paths;
-    if !prefixes.is_empty() {
-        let request_path = path();
-        if prefixes.iter().any(|prefix| request_path.is_below(prefix)) {
-            return Some(PassiveReason::MonitoredPath);
-        }
+    match spec.monitors.find(path, user_agent)? {
+        MonitorMatch::Path => Some(PassiveReason::MonitoredPath),
+        MonitorMatch::UserAgent => Some(PassiveReason::MonitorAgent),
     }
-
-    let patterns = &spec.no_wake_user_agents;
-    if patterns.is_empty() {
-        return None;
-    }
-    let agent = user_agent()?;
-    let is_listed = patterns
-        .iter()
-        .any(|pattern| contains_ignoring_case(agent, pattern.as_bytes()));
-    is_listed.then_some(PassiveReason::MonitorAgent)
-}
-
-/// Searches `text` for a `part` that is not empty.
-fn contains_ignoring_case(text: &[u8], part: &[u8]) -> bool {
-    text.windows(part.len())
-        .any(|window| window.eq_ignore_ascii_case(part))
 }
 
 /// Answers for a function that is not awake. Returns `None` if the request can be forwarded.
@@ -68,7 +51,7 @@ pub(crate) fn dormant_response(
     reason: PassiveReason,
 ) -> Option<Result<Response<Body>, Rejection>> {
     let status = match reason {
-        PassiveReason::MonitoredPath => StatusCode::OK,
+        PassiveReason::MonitoredPath | PassiveReason::MonitoredScrape => StatusCode::OK,
         PassiveReason::MonitorAgent | PassiveReason::ExemptCaller => {
             StatusCode::SERVICE_UNAVAILABLE
         }
@@ -79,7 +62,11 @@ pub(crate) fn dormant_response(
     }
     let state = dormant_state(function)?;
 
-    let mut response = Response::new(Body::full(format!("{state}\n")));
+    let text = match reason {
+        PassiveReason::MonitoredScrape => format!("# {state}\n"),
+        _ => format!("{state}\n"),
+    };
+    let mut response = Response::new(Body::full(text));
     *response.status_mut() = status;
     let headers = response.headers_mut();
     headers.insert(STATE, HeaderValue::from_static(state));

@@ -1,0 +1,330 @@
+//! Tells whether a connection is HTTP/1 between two requests. A server may close such a connection
+//! at any time (RFC 9112, section 9.5), so it does not keep a pod awake.
+//!
+//! A connection is idle once the last byte of a response is sent, by the rules of RFC 9112, section
+//! 6.3. Whatever is not understood is a stream, which stays busy until the next GET or HEAD request.
+//! Requests are not parsed, so the first response to pipelined requests makes a connection idle.
+
+use crate::record::{flags, record, word};
+
+/// Bytes of a response that are read at once.
+pub const WINDOW_BYTES: usize = 64;
+/// Maximum number of digits in a `Content-Length`.
+const DIGITS_MAX: usize = 15;
+
+const CONTENT_LENGTH: &[u8] = b"content-length:";
+const CHUNKED: &[u8] = b"transfer-encoding: chunked\r";
+/// The end of a chunked body without trailers, after the line break of what precedes it.
+const LAST_CHUNK: u64 = u64::from_be_bytes(*b"\0\r\n0\r\n\r\n");
+const LINE_BREAK: u64 = u16::from_be_bytes(*b"\r\n") as u64;
+/// The start of a TLS handshake record (RFC 8446, section 5.1).
+const TLS_HANDSHAKE: &[u8] = &[0x16, 0x03];
+const HTTP2_PREFACE: &[u8] = b"PRI * HT";
+
+/// A word whose bytes are all 1.
+const EACH_BYTE: u64 = u64::MAX / 0xFF;
+
+/// Bytes of a response as little-endian words, with zeroes after the end of the packet.
+pub type ResponseWindow = [u64; WINDOW_BYTES / 8];
+
+word! {
+    /// The meaning of an open connection for sleep.
+    pub struct ConnectionUse;
+}
+
+impl ConnectionUse {
+    /// A request is unanswered, or the connection carries a stream or another protocol.
+    pub const BUSY: Self = Self(0);
+    /// Only the time of the last use counts.
+    pub const IDLE: Self = Self(1);
+    /// No data has been seen, as in a TCP health check.
+    pub const SILENT: Self = Self(2);
+}
+
+word! {
+    /// The state of an [`HttpExchange`].
+    pub struct ExchangePhase;
+}
+
+impl ExchangePhase {
+    /// No data has been seen.
+    pub const SILENT: Self = Self(0);
+    /// The client awaits a response.
+    pub const REQUESTED: Self = Self(1);
+    /// The server is sending the fields of a response.
+    pub const FIELDS: Self = Self(2);
+    /// The server is sending a body of a known length.
+    pub const SIZED_BODY: Self = Self(3);
+    /// The server is sending a chunked body.
+    pub const CHUNKED_BODY: Self = Self(4);
+    /// The response is complete.
+    pub const ANSWERED: Self = Self(5);
+    /// The data has no known end.
+    pub const STREAM: Self = Self(6);
+    /// An ingress controller speaks TLS or HTTP/2, which hide the bounds of requests.
+    pub const OPAQUE: Self = Self(7);
+}
+
+flags! {
+    /// What is known of the current response.
+    pub struct ResponseFlags;
+}
+
+impl ResponseFlags {
+    /// The request's method or the status rules out a body.
+    const NO_BODY: Self = Self(1);
+    /// The status is 1xx, so another response follows.
+    const INTERIM: Self = Self(1 << 1);
+    const CHUNKED: Self = Self(1 << 2);
+    const SIZED: Self = Self(1 << 3);
+    /// The next byte continues a line.
+    const MID_LINE: Self = Self(1 << 4);
+}
+
+/// The meaning of data from a client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ClientData {
+    /// It begins a GET or HEAD request, which may come from a monitor.
+    SafeRequest,
+    /// It is use of a connection that was not busy.
+    Use,
+    /// The connection is busy already.
+    Continuation,
+}
+
+record! {
+    /// The progress of a request and its response.
+    #[derive(Debug)]
+    pub struct HttpExchange: 24 bytes {
+        /// The state.
+        0 => phase: ExchangePhase,
+        /// What is known of the response.
+        4 => flags: ResponseFlags,
+        /// Bytes that are left of a body of a known length.
+        8 => remaining: u64,
+        /// The latest bytes of a chunked body, the last one lowest.
+        16 => tail: u64,
+    }
+}
+
+impl HttpExchange {
+    /// Returns the meaning of the connection for sleep.
+    #[inline(always)]
+    pub const fn connection_use(&self) -> ConnectionUse {
+        match self.phase {
+            ExchangePhase::SILENT => ConnectionUse::SILENT,
+            ExchangePhase::ANSWERED | ExchangePhase::OPAQUE => ConnectionUse::IDLE,
+            _ => ConnectionUse::BUSY,
+        }
+    }
+
+    /// Follows a packet of the client, whose first bytes are the little-endian word `start`.
+    #[inline(always)]
+    pub fn receive(&mut self, start: u64, is_ingress: impl FnOnce() -> bool) -> ClientData {
+        let is_head = starts_with(start, b"HEAD /");
+        let is_safe = is_head || starts_with(start, b"GET /");
+        let is_opaque = starts_with(start, TLS_HANDSHAKE) || starts_with(start, HTTP2_PREFACE);
+
+        match self.phase {
+            ExchangePhase::OPAQUE => return ClientData::Use,
+            ExchangePhase::SILENT if is_opaque && is_ingress() => {
+                self.phase = ExchangePhase::OPAQUE;
+                return ClientData::Use;
+            }
+            ExchangePhase::SILENT | ExchangePhase::ANSWERED => {}
+            // The end of the last response was missed.
+            _ if is_safe => {}
+            _ => return ClientData::Continuation,
+        }
+
+        self.phase = ExchangePhase::REQUESTED;
+        self.flags = if is_head {
+            ResponseFlags::NO_BODY
+        } else {
+            ResponseFlags::default()
+        };
+        if is_safe {
+            ClientData::SafeRequest
+        } else {
+            ClientData::Use
+        }
+    }
+
+    /// Follows the first of `len` new bytes of the server: a line of a head, or all bytes of a body.
+    /// Returns their number. `read` returns the bytes from an offset below `len`.
+    #[inline(always)]
+    pub fn send(&mut self, len: u32, read: impl Fn(u32) -> ResponseWindow) -> u32 {
+        // The request was pipelined or missed, or the server speaks first.
+        if matches!(self.phase, ExchangePhase::SILENT | ExchangePhase::ANSWERED) {
+            self.phase = ExchangePhase::REQUESTED;
+            self.flags = ResponseFlags::default();
+        }
+
+        match self.phase {
+            ExchangePhase::REQUESTED | ExchangePhase::FIELDS => {
+                return self.send_head(&read(0)).min(len);
+            }
+            ExchangePhase::SIZED_BODY => self.send_sized(len),
+            ExchangePhase::CHUNKED_BODY => {
+                let tail_len = len.min(8);
+                let [tail, ..] = read(len - tail_len);
+                self.send_chunked(tail, tail_len);
+            }
+            _ => {}
+        }
+        len
+    }
+
+    /// Follows a head up to the end of a line, or else of the window. Returns the number of bytes.
+    #[inline(always)]
+    fn send_head(&mut self, window: &ResponseWindow) -> u32 {
+        if self.phase == ExchangePhase::REQUESTED {
+            self.send_status(window);
+        } else if !self.flags.has(ResponseFlags::MID_LINE) {
+            self.send_field(window);
+        }
+
+        let mut at = 0;
+        for word in window {
+            if let Some(index) = find_line_feed(*word) {
+                self.flags = self.flags.without(ResponseFlags::MID_LINE);
+                return at + index + 1;
+            }
+            at += 8;
+        }
+        self.flags = self.flags.with(ResponseFlags::MID_LINE);
+        at
+    }
+
+    #[inline(always)]
+    fn send_status(&mut self, line: &ResponseWindow) {
+        let [version, status, ..] = *line;
+        let is_whole = status.to_le_bytes()[3] != 0;
+        if !starts_with(version, b"HTTP/1.") || !is_whole || starts_with(status, b" 101") {
+            self.phase = ExchangePhase::STREAM;
+            return;
+        }
+
+        self.phase = ExchangePhase::FIELDS;
+        if starts_with(status, b" 1") {
+            self.flags = self.flags.with(ResponseFlags::INTERIM);
+        } else if starts_with(status, b" 204") || starts_with(status, b" 304") {
+            self.flags = self.flags.with(ResponseFlags::NO_BODY);
+        }
+    }
+
+    #[inline(always)]
+    fn send_field(&mut self, line: &ResponseWindow) {
+        let is_empty = starts_with(line[0], b"\r\n");
+        if self.flags.has(ResponseFlags::INTERIM) {
+            if is_empty {
+                self.phase = ExchangePhase::REQUESTED;
+                self.flags = self.flags.without(ResponseFlags::INTERIM);
+            }
+        } else if is_empty {
+            self.begin_body();
+        } else if is_field(line, CHUNKED) {
+            self.flags = self.flags.with(ResponseFlags::CHUNKED);
+        } else if is_field(line, CONTENT_LENGTH)
+            && let Some(length) = parse_length(line)
+        {
+            self.remaining = length;
+            self.flags = self.flags.with(ResponseFlags::SIZED);
+        }
+    }
+
+    #[inline(always)]
+    fn begin_body(&mut self) {
+        self.phase = if self.flags.has(ResponseFlags::NO_BODY) {
+            ExchangePhase::ANSWERED
+        } else if self.flags.has(ResponseFlags::CHUNKED) {
+            self.tail = LINE_BREAK;
+            ExchangePhase::CHUNKED_BODY
+        } else if !self.flags.has(ResponseFlags::SIZED) {
+            ExchangePhase::STREAM
+        } else if self.remaining > 0 {
+            ExchangePhase::SIZED_BODY
+        } else {
+            ExchangePhase::ANSWERED
+        };
+    }
+
+    #[inline(always)]
+    fn send_sized(&mut self, len: u32) {
+        match self.remaining.checked_sub(len.into()) {
+            Some(0) => self.phase = ExchangePhase::ANSWERED,
+            Some(remaining) => self.remaining = remaining,
+            None => self.phase = ExchangePhase::STREAM,
+        }
+    }
+
+    /// Follows the last 1 to 8 bytes of a packet. A chunk whose last line is `0` and CRLF looks like
+    /// the end of the body, until more data makes the connection a stream.
+    #[inline(always)]
+    fn send_chunked(&mut self, bytes: u64, len: u32) {
+        let bits = len * 8;
+        let earlier = self.tail.unbounded_shl(bits);
+        self.tail = earlier | bytes.swap_bytes().wrapping_shr(u64::BITS - bits);
+
+        if self.tail << 8 == LAST_CHUNK << 8 {
+            self.phase = ExchangePhase::ANSWERED;
+        }
+    }
+}
+
+/// Compares the first bytes of a little-endian word with a constant of 1 to 8 bytes.
+#[inline(always)]
+fn starts_with(word: u64, prefix: &[u8]) -> bool {
+    let mask = u64::MAX >> (64 - prefix.len() * 8);
+    word & mask == to_word(prefix)
+}
+
+/// Compares the start of a line with a constant, without the bit that sets a letter's case.
+#[inline(always)]
+fn is_field(line: &ResponseWindow, prefix: &[u8]) -> bool {
+    const WITHOUT_CASE: u64 = !(0x20 * EACH_BYTE);
+
+    let mut difference = 0;
+    for (word, part) in line.iter().zip(prefix.chunks(8)) {
+        difference |= (word ^ to_word(part)) & (WITHOUT_CASE >> (64 - part.len() * 8));
+    }
+    difference == 0
+}
+
+#[inline(always)]
+fn to_word(bytes: &[u8]) -> u64 {
+    let highest_first = bytes.iter().rev();
+    highest_first.fold(0, |word, byte| word << 8 | u64::from(*byte))
+}
+
+/// Returns the index of the first line feed in a little-endian word (Hacker's Delight, section 6-1).
+#[inline(always)]
+fn find_line_feed(word: u64) -> Option<u32> {
+    let zeroed = word ^ (u64::from(b'\n') * EACH_BYTE);
+    let marks = zeroed.wrapping_sub(EACH_BYTE) & !zeroed & (0x80 * EACH_BYTE);
+    if marks == 0 {
+        return None;
+    }
+
+    // eBPF cannot count trailing zeroes. This multiplication shifts the index into the top byte.
+    let first = (marks & marks.wrapping_neg()) >> 7;
+    Some((first.wrapping_mul(0x0001_0203_0405_0607) >> 56) as u32)
+}
+
+/// Parses a line with `Content-Length`. Returns `None` if the number may be incomplete.
+#[inline(always)]
+fn parse_length(line: &ResponseWindow) -> Option<u64> {
+    let mut length = 0;
+    for at in CONTENT_LENGTH.len()..CONTENT_LENGTH.len() + " \r".len() + DIGITS_MAX {
+        match (line.get(at / 8)? >> (at % 8 * 8)) as u8 {
+            b' ' if at == CONTENT_LENGTH.len() => {}
+            b'\r' => return Some(length),
+            digit @ b'0'..=b'9' => length = length * 10 + u64::from(digit - b'0'),
+            _ => return None,
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,318 @@
+//! `cgroup_skb/ingress` and `egress`: follow the requests and responses on direct connections, so
+//! that idle ones let a pod sleep. Attached only to counted pods. No packet is changed or dropped.
+
+use aya_ebpf::bindings::{
+    __sk_buff, BPF_F_CURRENT_NETNS, BPF_TCP_ESTABLISHED, bpf_sock, bpf_sock_tuple,
+};
+use aya_ebpf::helpers::generated::{
+    bpf_sk_fullsock, bpf_sk_lookup_tcp, bpf_sk_release, bpf_skb_load_bytes, bpf_tcp_sock,
+};
+use aya_ebpf::macros::cgroup_skb;
+use aya_ebpf::programs::SkBuffContext;
+use slimfaas_ebpf::contract::{
+    ConnectionKey, ConnectionKind, CountedSocket, Identity, IdentityFlags, PortFlags, SocketRole,
+    SourceAddress,
+};
+use slimfaas_ebpf::exchange::{
+    ClientData, ConnectionUse, ExchangePhase, ResponseWindow, WINDOW_BYTES,
+};
+use slimfaas_ebpf::policy;
+use slimfaas_ebpf::segment::{SegmentData, find_tcp_header};
+use slimfaas_ebpf::tag::TagCheck;
+
+use super::sock_ops::read_address;
+use super::{connections, guard, maps, samples};
+
+const PASS: i32 = 1;
+const IPPROTO_TCP: u32 = 6;
+/// Maximum number of steps for one packet, which is enough for a response head of 12 KiB.
+const STEPS_MAX: u32 = 256;
+
+#[cgroup_skb(ingress)]
+pub(crate) fn track_requests(context: SkBuffContext) -> i32 {
+    let packet = context.skb.skb;
+    if let Some((state, data)) = incoming_data(packet) {
+        receive(state, packet, data);
+    }
+    PASS
+}
+
+#[cgroup_skb(egress)]
+pub(crate) fn track_responses(context: SkBuffContext) -> i32 {
+    let packet = context.skb.skb;
+    if let Some(data) = outgoing_data(packet) {
+        send(packet, data);
+    }
+    PASS
+}
+
+/// Returns the new data of a client's packet, if its connection is followed.
+#[inline(always)]
+fn incoming_data(packet: *mut __sk_buff) -> Option<(&'static mut CountedSocket, SegmentData)> {
+    let socket = tcp_socket(packet)?;
+    // SAFETY: the storage lives as long as the socket. `connections::update_use` describes races.
+    let state = unsafe { &mut *maps::counted_socket(socket)? };
+    if guard::is_listening(socket) {
+        return handshake_data(packet, state.origin.pod);
+    }
+    if !state.role.is_counted() || !is_followed(state) {
+        return None;
+    }
+
+    let data = read_data(packet)?;
+    // SAFETY: the socket belongs to the context, and the kernel allows this field to be read.
+    let next = unsafe { bpf_tcp_sock(socket).as_ref() }?.rcv_nxt;
+    let is_reset = policy::resets_connection(data.flags) && data.sequence == next;
+    if is_reset && state.role == SocketRole::ADOPTED {
+        connections::closed(socket, state.exchange.phase != ExchangePhase::SILENT);
+        return None;
+    }
+    Some((state, data.since(next)?))
+}
+
+/// Returns a request that completes a handshake, as it does with Apache's `TCP_DEFER_ACCEPT`.
+#[inline(always)]
+fn handshake_data(
+    packet: *mut __sk_buff,
+    pod: u64,
+) -> Option<(&'static mut CountedSocket, SegmentData)> {
+    let data = read_data(packet)?;
+    if data.len == 0 {
+        return None;
+    }
+
+    let key = ConnectionKey {
+        pod,
+        source: guard::source_address(packet)?,
+        ports: data.ports.into(),
+    };
+    // SAFETY: map elements stay writable while the program runs.
+    let state = unsafe { &mut *maps::HANDSHAKES.get_ptr_mut(key)? };
+    is_followed(state).then_some((state, data))
+}
+
+#[inline(always)]
+fn receive(state: &mut CountedSocket, packet: *mut __sk_buff, data: SegmentData) {
+    let start = guard::load::<8>(packet, data.at).map_or(0, u64::from_le_bytes);
+    let caller = TagCheck::Valid(state.origin.caller);
+    let is_ingress =
+        || maps::known(caller).is_some_and(|entry| entry.flags.has(IdentityFlags::INGRESS));
+
+    let was_busy = state.exchange.connection_use() == ConnectionUse::BUSY;
+    let meaning = state.exchange.receive(start, is_ingress);
+    if meaning == ClientData::Continuation {
+        return;
+    }
+
+    if was_busy || state.exchange.phase == ExchangePhase::OPAQUE {
+        connections::end_use(state);
+    }
+    if meaning == ClientData::SafeRequest {
+        samples::take(state, packet, data);
+    }
+    state.next_sent = data.acknowledged;
+    connections::update_use(state);
+}
+
+/// Returns the new data of a server's packet, if its connection is followed.
+#[inline(always)]
+fn outgoing_data(packet: *mut __sk_buff) -> Option<SegmentData> {
+    let socket = tcp_socket(packet)?;
+    // SAFETY: the storage lives as long as the socket, which is locked.
+    let state = unsafe { &mut *maps::get_or_create_counted_socket(socket)? };
+    if state.role == SocketRole::UNKNOWN {
+        adopt(state, packet, socket);
+    }
+    if !state.role.is_counted() || !is_followed(state) {
+        return None;
+    }
+
+    let data = read_data(packet)?;
+    if state.role == SocketRole::ADOPTED && policy::ends_data(data.flags) {
+        connections::closed(socket, state.exchange.phase != ExchangePhase::SILENT);
+        return None;
+    }
+
+    // The connection of a collector or an operator may be older than the flags of its port.
+    let is_unparsed = matches!(
+        state.exchange.phase,
+        ExchangePhase::SILENT | ExchangePhase::STREAM
+    );
+    if is_unparsed && maps::port(state.origin.pod, local_port(socket)).has(PortFlags::NO_CALLS) {
+        connections::end_counting(state);
+        samples::mark_ended(state);
+        return None;
+    }
+
+    if is_unparsed {
+        state.next_sent = data.sequence;
+    }
+    let data = data.since(state.next_sent)?;
+    state.next_sent = data.end();
+    Some(data)
+}
+
+#[inline(always)]
+fn send(packet: *mut __sk_buff, data: SegmentData) {
+    let mut left = data.len;
+    for _ in 0..STEPS_MAX {
+        left = follow_response(packet, left);
+        if left == 0 {
+            break;
+        }
+    }
+
+    let Some(state) = socket_state(packet) else {
+        return;
+    };
+    if left > 0 {
+        state.exchange.phase = ExchangePhase::STREAM;
+    }
+    connections::update_use(state);
+    if state.counted_as == ConnectionUse::IDLE {
+        connections::end_use(state);
+    }
+}
+
+/// Follows the first of the last `len` bytes of a packet, and returns how many are left.
+///
+/// The verifier checks a global function once, instead of once for each pass of a loop. On Linux
+/// 5.10 it can take only the context and numbers.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn follow_response(packet: *mut __sk_buff, len: u32) -> u32 {
+    let Some(state) = socket_state(packet) else {
+        return 0;
+    };
+
+    let followed = state.exchange.send(len, |at| {
+        let mut window = ResponseWindow::default();
+        let left = len - at;
+        let wanted = guard::bounded_len::<WINDOW_BYTES>(left);
+        // SAFETY: the context pointer is valid, and the buffer has at least this length.
+        unsafe {
+            bpf_skb_load_bytes(
+                packet.cast(),
+                (*packet).len - left,
+                window.as_mut_ptr().cast(),
+                wanted,
+            )
+        };
+        window
+    });
+    len - followed
+}
+
+#[inline(always)]
+fn socket_state(packet: *mut __sk_buff) -> Option<&'static mut CountedSocket> {
+    // SAFETY: the storage lives as long as the socket, which is locked for an outgoing packet.
+    unsafe { maps::counted_socket(tcp_socket(packet)?)?.as_mut() }
+}
+
+/// A person's `kubectl port-forward` stays silent, so it counts for as long as it is open.
+#[inline(always)]
+fn is_followed(state: &CountedSocket) -> bool {
+    state.origin.kind == ConnectionKind::DIRECT && state.origin.caller != Identity::PORT_FORWARD
+}
+
+/// Starts to count an inbound connection whose handshake was not seen. Its caller is known only by
+/// its address.
+#[inline(always)]
+fn adopt(state: &mut CountedSocket, packet: *mut __sk_buff, socket: *mut bpf_sock) {
+    if guard::is_listening(socket) {
+        return;
+    }
+    state.role = SocketRole::UNCOUNTED;
+
+    // SAFETY: the socket is a full one, and the kernel allows these fields to be read.
+    let (tcp_state, local, remote) = unsafe {
+        let family = (*socket).family;
+        (
+            (*socket).state,
+            read_address(
+                family,
+                &raw const (*socket).src_ip4,
+                &raw const (*socket).src_ip6,
+            ),
+            read_address(
+                family,
+                &raw const (*socket).dst_ip4,
+                &raw const (*socket).dst_ip6,
+            ),
+        )
+    };
+    let is_within_pod = local == remote;
+    if tcp_state != BPF_TCP_ESTABLISHED
+        || is_within_pod
+        || !has_listener(packet, local, local_port(socket))
+    {
+        return;
+    }
+
+    state.origin.pod =
+        guard::find_pod(packet, |cgroup| maps::CONNECTIONS.get_ptr(cgroup).is_some());
+    state.source = remote;
+    connections::begin_counting(state, SocketRole::ADOPTED);
+}
+
+/// Looks up a connection from the unspecified address, which only a listener matches.
+#[inline(always)]
+fn has_listener(packet: *mut __sk_buff, address: SourceAddress, port: u16) -> bool {
+    let SourceAddress { a, b, c, d } = address;
+    let ports = u32::from(port).to_be();
+
+    // Both forms of `bpf_sock_tuple` have the source, the destination, and then their ports.
+    if address == SourceAddress::from_ipv4(d) {
+        finds_listener(packet, [0, d, ports])
+    } else {
+        finds_listener(packet, [0, 0, 0, 0, a, b, c, d, ports])
+    }
+}
+
+#[inline(always)]
+fn finds_listener<const N: usize>(packet: *mut __sk_buff, mut tuple: [u32; N]) -> bool {
+    let size = size_of_val(&tuple) as u32;
+    let tuple = tuple.as_mut_ptr().cast::<bpf_sock_tuple>();
+
+    // SAFETY: the context pointer is valid, the tuple has this size, and the socket is released.
+    unsafe {
+        let found = bpf_sk_lookup_tcp(packet.cast(), tuple, size, BPF_F_CURRENT_NETNS as u64, 0);
+        if found.is_null() {
+            return false;
+        }
+        bpf_sk_release(found.cast());
+    }
+    true
+}
+
+#[inline(always)]
+fn tcp_socket(packet: *mut __sk_buff) -> Option<*mut bpf_sock> {
+    // SAFETY: the kernel gives the context, and allows these fields to be read.
+    unsafe {
+        let socket = (*packet).__bindgen_anon_2.sk;
+        if socket.is_null() {
+            return None;
+        }
+        let socket = bpf_sk_fullsock(socket);
+        (!socket.is_null() && (*socket).protocol == IPPROTO_TCP).then_some(socket)
+    }
+}
+
+#[inline(always)]
+fn local_port(socket: *mut bpf_sock) -> u16 {
+    // SAFETY: not null, and the kernel allows this field to be read.
+    unsafe { (*socket).src_port as u16 }
+}
+
+#[inline(always)]
+fn read_data(packet: *mut __sk_buff) -> Option<SegmentData> {
+    let at = find_tcp_header(&|at| guard::load::<1>(packet, at).map(|[byte]| byte))?;
+    let mut header = [0; 4];
+    let size = size_of_val(&header) as u32;
+
+    // SAFETY: the kernel gives the context, and the buffer has the given length.
+    unsafe {
+        let result = bpf_skb_load_bytes(packet.cast(), at, header.as_mut_ptr().cast(), size);
+        (result == 0).then_some(SegmentData::new(header, at, (*packet).len))
+    }
+}

@@ -1,0 +1,71 @@
+//! The programs that record the commands in running containers, and their map.
+
+use std::collections::BTreeMap;
+use std::ffi::CStr;
+use std::{fs, io};
+
+use aya::Ebpf;
+use aya::maps::{Array, MapData};
+use slimfaas_ebpf::contract::{COMMANDS_MAX, ExecCommand, TaskLayout, map_names, program_names};
+
+use super::error::KernelError;
+use super::links::ProgramLinks;
+use super::maps::{KernelMap, take};
+use super::programs::Attachment;
+use super::{bpf, task_layout};
+
+const KERNEL_BTF: &str = "/sys/kernel/btf/vmlinux";
+
+/// The end of commands comes first, so that none is recorded for good.
+pub(super) const TRACEPOINTS: [(Attachment, &CStr); 2] = [
+    (
+        Attachment::tracepoint(program_names::COMMAND_END),
+        c"sched_process_exit",
+    ),
+    (
+        Attachment::tracepoint(program_names::COMMAND_START),
+        c"sched_process_exec",
+    ),
+];
+
+/// The commands by their process ID.
+pub(crate) struct KernelCommands(KernelMap<u32, [u8; size_of::<ExecCommand>()]>);
+
+impl KernelCommands {
+    /// Loads the programs. They need the kernel's BTF, and to read its memory, which a lockdown
+    /// may deny.
+    pub(super) fn load(ebpf: &mut Ebpf) -> Result<Self, KernelError> {
+        let btf = fs::read(KERNEL_BTF).map_err(KernelError::Btf)?;
+        let layout =
+            task_layout::parse(&btf).ok_or(KernelError::Btf(io::ErrorKind::InvalidData.into()))?;
+
+        for (program, _) in TRACEPOINTS {
+            program.load(ebpf)?;
+        }
+        let mut map: Array<MapData, [u8; size_of::<TaskLayout>()]> =
+            take(ebpf, map_names::TASK_LAYOUT)?;
+        map.set(0, layout.to_bytes(), 0)
+            .map_err(|error| KernelError::map(map_names::TASK_LAYOUT, error))?;
+        KernelMap::take(ebpf, map_names::COMMANDS).map(Self)
+    }
+
+    pub(super) fn attach(ebpf: &Ebpf, links: &mut ProgramLinks) -> Result<(), KernelError> {
+        for (program, tracepoint) in TRACEPOINTS {
+            let link = bpf::open_tracepoint(program.fd(ebpf)?, tracepoint)
+                .map_err(|error| KernelError::link(program.name, "attach", error))?;
+            links.keep(program.name, program, link)?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn read(&self) -> Result<BTreeMap<u32, ExecCommand>, KernelError> {
+        let entries = self.0.sample(COMMANDS_MAX)?.into_iter();
+        Ok(entries
+            .map(|(pid, bytes)| (pid, ExecCommand::from_bytes(&bytes)))
+            .collect())
+    }
+
+    pub(crate) fn remove(&mut self, pid: u32) -> Result<(), KernelError> {
+        self.0.remove(&pid)
+    }
+}

@@ -1,0 +1,201 @@
+//! Decides which of the requests that the kernel has sampled come from monitors. Pure.
+//!
+//! The kernel counts a sampled request as busy, but leaves the time of its use to this module.
+//! Samples may contain credentials, so nothing of them is logged or reported.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
+
+use slimfaas_ebpf::contract::{RequestSlot, SAMPLES_PER_CALLER, SampledRequest};
+use slimfaas_model::access::path::RequestPath;
+use slimfaas_model::scaling::monitor::{MonitorRules, SCRAPE_HEADER};
+
+use crate::connections::{CallerCounts, CallerKey};
+use crate::observed::CgroupId;
+
+/// Maximum number of header fields that are examined.
+const FIELDS_MAX: usize = 64;
+/// One pod's share of the kernel's samples between two readings.
+const KEPT_PER_POD: u32 = SAMPLES_PER_CALLER;
+
+/// A GET or HEAD request on a direct connection.
+pub(crate) struct RequestSample {
+    pub(crate) slot: RequestSlot,
+    pub(crate) caller: CallerKey,
+    pub(crate) request: SampledRequest,
+    /// The first bytes of the request.
+    pub(crate) head: Vec<u8>,
+}
+
+/// The consequences of a reading of samples.
+#[derive(Default)]
+pub(crate) struct JudgedSamples {
+    /// The samples to remove. If its request is unanswered, the kernel then counts that as use.
+    pub(crate) finished: Vec<RequestSlot>,
+    /// The pods that have exceeded their share.
+    pub(crate) crowded: BTreeSet<CgroupId>,
+}
+
+/// Corrects `counts` by `samples`, which must be read later. `read_during` spans the reading of the
+/// counts, in nanoseconds of `CLOCK_MONOTONIC`.
+pub(crate) fn judge<'a>(
+    samples: &[RequestSample],
+    counts: &mut CallerCounts,
+    read_during: &RangeInclusive<u64>,
+    rules_of: impl Fn(CgroupId) -> Option<&'a MonitorRules>,
+) -> JudgedSamples {
+    let mut judged = JudgedSamples::default();
+    let mut kept = BTreeMap::<CgroupId, u32>::new();
+
+    for RequestSample {
+        slot,
+        caller,
+        request,
+        head,
+    } in samples
+    {
+        if request.began_at > *read_during.end() {
+            continue;
+        }
+
+        let counts = counts
+            .entry(slot.pod)
+            .or_default()
+            .entry(*caller)
+            .or_default();
+        let is_monitor = rules_of(slot.pod).is_some_and(|rules| is_monitor(head, rules));
+        if !is_monitor || request.is_counted == 0 {
+            counts.used_at = counts.used_at.max(request.began_at).max(request.ended_at);
+            judged.finished.push(*slot);
+            continue;
+        }
+
+        let is_unanswered = request.ended_at == 0;
+        if is_unanswered || request.ended_at >= *read_during.start() {
+            counts.idle = counts.idle.wrapping_add(1);
+        }
+
+        let kept = kept.entry(slot.pod).or_default();
+        if !is_unanswered {
+            judged.finished.push(*slot);
+        } else if *kept < KEPT_PER_POD {
+            *kept += 1;
+        } else {
+            judged.finished.push(*slot);
+            judged.crowded.insert(slot.pod);
+        }
+    }
+    judged
+}
+
+fn is_monitor(head: &[u8], rules: &MonitorRules) -> bool {
+    let mut fields = [httparse::EMPTY_HEADER; FIELDS_MAX];
+    let mut request = httparse::Request::new(&mut fields);
+    // The complete lines of a truncated head are parsed too.
+    let (Ok(_), Some(target)) = (request.parse(head), request.path) else {
+        return false;
+    };
+
+    let path = target.split_once('?').map_or(target, |(path, _query)| path);
+    let field = |name: &str| {
+        let found = fields
+            .iter()
+            .find(|field| field.name.eq_ignore_ascii_case(name));
+        found.map(|field| field.value)
+    };
+    let listed = rules.find(|| RequestPath::new(path), || field("user-agent"));
+    listed.is_some() || field(SCRAPE_HEADER).is_some()
+}
+
+#[cfg(test)]
+mod tests {
+    use slimfaas_ebpf::contract::CallerConnections;
+    use slimfaas_model::access::path::PathPrefix;
+
+    use super::*;
+
+    const CHECK: &str = "GET /health HTTP/1.1\r\n\r\n";
+    const VISIT: &str = "GET / HTTP/1.1\r\n\r\n";
+
+    fn rules() -> MonitorRules {
+        MonitorRules {
+            paths: vec![PathPrefix::new("/health")],
+            user_agents: vec!["kuma".to_owned()],
+        }
+    }
+
+    fn sample(head: &str, began_at: u64, ended_at: u64) -> RequestSample {
+        RequestSample {
+            slot: RequestSlot::default(),
+            caller: CallerKey::UNTRACKED,
+            request: SampledRequest {
+                began_at,
+                ended_at,
+                is_counted: 1,
+                ..SampledRequest::default()
+            },
+            head: head.into(),
+        }
+    }
+
+    /// Judges samples against counts that were read between the times 10 and 20.
+    fn judged(samples: &[RequestSample]) -> (CallerConnections, JudgedSamples) {
+        let rules = rules();
+        let mut counts = CallerCounts::new();
+        let judged = judge(samples, &mut counts, &(10..=20), |_| Some(&rules));
+
+        let counts = counts.into_values().flat_map(BTreeMap::into_values).next();
+        (counts.unwrap_or_default(), judged)
+    }
+
+    #[test]
+    fn recognizes_listed_requests_and_scrapes() {
+        for (head, expected) in [
+            (CHECK, true),
+            ("HEAD /health/live?full HTTP/1.0\r\n\r\n", true),
+            (
+                "GET / HTTP/1.1\r\nUser-Agent: Uptime-Kuma\r\nCookie: trunc",
+                true,
+            ),
+            (
+                "GET /m HTTP/1.1\r\nX-Prometheus-Scrape-Timeout-Seconds: 9\r\n\r\n",
+                true,
+            ),
+            (VISIT, false),
+            ("GET /healthy HTTP/1.1\r\nReferer: kuma\r\n\r\n", false),
+            ("GET /health/../cart HTTP/1.1\r\n\r\n", false),
+            ("GET /health", false),
+            ("GET /health\r\n", false),
+        ] {
+            assert_eq!(is_monitor(head.as_bytes(), &rules()), expected, "{head}");
+        }
+    }
+
+    #[test]
+    fn a_check_is_excused_only_if_the_counts_may_include_it() {
+        for (sample, idle, used_at, finished) in [
+            (sample(CHECK, 1, 0), 1, 0, 0),
+            (sample(CHECK, 1, 25), 1, 0, 1),
+            (sample(CHECK, 1, 5), 0, 0, 1),
+            (sample(CHECK, 21, 0), 0, 0, 0),
+            (sample(VISIT, 1, 0), 0, 1, 1),
+            (sample(VISIT, 1, 5), 0, 5, 1),
+        ] {
+            let request = sample.request;
+            let (counts, judged) = judged(&[sample]);
+
+            let found = (counts.idle, counts.used_at, judged.finished.len());
+            assert_eq!(found, (idle, used_at, finished), "{request:?}");
+        }
+    }
+
+    #[test]
+    fn a_pod_keeps_only_its_share_of_unanswered_checks() {
+        let samples: Vec<_> = (0..KEPT_PER_POD + 3).map(|_| sample(CHECK, 1, 0)).collect();
+
+        let (_, judged) = judged(&samples);
+
+        assert_eq!(judged.finished.len(), 3);
+        assert_eq!(judged.crowded, [0].into());
+    }
+}

@@ -1,0 +1,247 @@
+//! Reads from the kernel who uses the pods of this node, and keeps room in its maps.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use slimfaas_model::access::visibility::CallerSelector;
+use slimfaas_model::agent::PodConnections;
+
+use crate::api_server::objects::NodePod;
+use crate::commands::ContainerCommands;
+use crate::connections::{self, CallerCounts, CallerKey, CallingWorkload, PodCallers};
+use crate::kernel::{self, ConnectionCounts, Kernel, KernelCommands, KernelError};
+use crate::limits::{AgentLimit, ExceededLimits};
+use crate::observed::{CgroupId, ObservedState, PodCgroup};
+use crate::policy::NodePolicy;
+use crate::{cgroups, requests};
+
+type LocalPods<'a> = BTreeMap<CgroupId, &'a NodePod>;
+
+pub(crate) struct UseSampler {
+    callers: PodCallers,
+    /// The pod of each container that runs a command; `None` if it is not a pod of this node.
+    container_pods: BTreeMap<CgroupId, Option<CgroupId>>,
+    exceeded: ExceededLimits,
+}
+
+impl UseSampler {
+    /// `monitors` keep no pod awake.
+    pub(crate) fn new(monitors: Vec<CallerSelector>) -> Self {
+        Self {
+            callers: PodCallers::new(monitors),
+            container_pods: BTreeMap::new(),
+            exceeded: ExceededLimits::new(),
+        }
+    }
+
+    /// Returns the limits that were exceeded since the last call.
+    pub(crate) fn take_exceeded(&mut self) -> ExceededLimits {
+        std::mem::take(&mut self.exceeded)
+    }
+
+    /// Returns a report on each pod of a function or a member.
+    pub(crate) fn sample(
+        &mut self,
+        kernel: &mut Kernel,
+        observed: &ObservedState,
+        policy: &NodePolicy,
+    ) -> Result<Vec<PodConnections>, KernelError> {
+        let pods: LocalPods<'_> = observed
+            .local_pods()
+            .filter_map(|(pod, cgroup)| Some((cgroup?.id, pod)))
+            .collect();
+        let counts = &kernel.connections;
+        let now = kernel::now();
+
+        let mut reading = self.read_callers(counts, &pods)?;
+        self.evict_callers(counts, &pods, &mut reading)?;
+        if let Some(commands) = &mut kernel.commands {
+            self.add_commands(commands, observed, &pods, &mut reading)?;
+        }
+        self.callers.update(
+            reading,
+            &pods,
+            |caller| identify(caller, observed, policy),
+            now,
+        );
+
+        for (pod, caller) in self.callers.expired(now) {
+            // A running member may be connecting just now, and would then count as untracked.
+            if !policy.members.contains_key(&caller) {
+                counts.remove_caller(pod, caller)?;
+            }
+        }
+
+        let mut reports = Vec::new();
+        for (pod, cgroup) in reported_pods(observed) {
+            let Ok(total) = counts.read(cgroup.id) else {
+                continue;
+            };
+            let mut report = self.callers.report(pod, cgroup.id, total, now);
+            if let Some(limit) = connections::limit_members(&mut report) {
+                self.record(limit, pod);
+            }
+            reports.push(report);
+        }
+        Ok(reports)
+    }
+
+    /// Reads the connections of each caller, without the requests of monitors.
+    fn read_callers(
+        &mut self,
+        counts: &ConnectionCounts,
+        pods: &LocalPods<'_>,
+    ) -> Result<CallerCounts, KernelError> {
+        let began_at = nanos_now();
+        let mut reading = counts.callers()?;
+        let read_during = began_at..=nanos_now();
+
+        let rules_of = |pod| Some(&pods.get(&pod)?.access.as_ref()?.monitors);
+        let judged = requests::judge(&counts.samples()?, &mut reading, &read_during, rules_of);
+        for slot in judged.finished {
+            counts.remove_sample(slot)?;
+        }
+        for pod in judged.crowded.iter().filter_map(|pod| pods.get(pod)) {
+            self.record(AgentLimit::MonitorRequests, pod);
+        }
+        Ok(reading)
+    }
+
+    /// Keeps room in the kernel's map of callers, at the expense of the namespace that uses most of
+    /// it. All connections to its pods then count as use, so none of them is stopped too early.
+    fn evict_callers(
+        &mut self,
+        counts: &ConnectionCounts,
+        pods: &LocalPods<'_>,
+        reading: &mut CallerCounts,
+    ) -> Result<(), KernelError> {
+        let namespaces = pods
+            .iter()
+            .map(|(cgroup, pod)| (&pod.owner.namespace, *cgroup));
+        let Some(namespace) = connections::crowding_namespace(reading, namespaces) else {
+            return Ok(());
+        };
+
+        for (cgroup, pod) in pods {
+            if pod.owner.namespace == *namespace
+                && let Some(callers) = reading.get_mut(cgroup)
+            {
+                for caller in std::mem::take(callers).into_keys() {
+                    counts.remove_caller(*cgroup, caller)?;
+                }
+                let untracked = connections::untracked(counts.read(*cgroup)?, callers);
+                callers.insert(CallerKey::UNTRACKED, untracked);
+                self.record(AgentLimit::Callers, pod);
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds a busy connection for each container in which a person runs a command.
+    fn add_commands(
+        &mut self,
+        kernel: &mut KernelCommands,
+        observed: &ObservedState,
+        pods: &LocalPods<'_>,
+        reading: &mut CallerCounts,
+    ) -> Result<(), KernelError> {
+        let now = kernel::now();
+        let mut containers = ContainerCommands::group(kernel.read()?);
+        // Most probes end before their pod has to be found.
+        containers.retain(|_, commands| commands.outlasts_probe(Duration::ZERO, now));
+        self.container_pods
+            .retain(|container, _| containers.contains_key(container));
+
+        for (container, commands) in containers {
+            let entry = self.container_pods.entry(container);
+            let cgroup = *entry.or_insert_with(|| find_pod(observed, container));
+            let Some((cgroup, pod)) = cgroup.and_then(|id| pods.get_key_value(&id)) else {
+                continue;
+            };
+
+            for pid in commands.surplus() {
+                kernel.remove(pid)?;
+                self.record(AgentLimit::Commands, pod);
+            }
+            if let Some(access) = &pod.access
+                && commands.outlasts_probe(access.probe_timeout, now)
+            {
+                let callers = reading.entry(*cgroup).or_default();
+                callers.entry(CallerKey::Command).or_default().open += 1;
+            }
+        }
+        Ok(())
+    }
+
+    fn record(&mut self, limit: AgentLimit, pod: &NodePod) {
+        self.exceeded
+            .insert(limit, Arc::clone(&pod.owner.namespace));
+    }
+}
+
+/// Makes the kernel follow the connections of the reported pods, and of those that may join a group:
+/// only its past tells an idle connection from a silent session. No request to the latter is sampled.
+pub(crate) fn follow_connections(
+    kernel: &mut Kernel,
+    observed: &ObservedState,
+    cgroup_root: &Path,
+) -> Result<(), KernelError> {
+    let reported: BTreeSet<_> = reported_pods(observed)
+        .map(|(_, cgroup)| cgroup.id)
+        .collect();
+    let mut followed = BTreeMap::new();
+    for (pod, cgroup) in observed.local_pods() {
+        let Some(cgroup) = cgroup else { continue };
+        let may_join = pod.inherits_group && observed.authority.is_declared(&pod.owner.namespace);
+        if may_join || reported.contains(&cgroup.id) {
+            followed.insert(cgroup.id, cgroup.path.clone());
+        }
+    }
+
+    let cgroups = observed.cgroups.pods.values();
+    let existing: BTreeSet<_> = cgroups.map(|cgroup| cgroup.id).collect();
+    let counts = &kernel.connections;
+    counts.reconcile(followed.keys().copied(), |cgroup| {
+        existing.contains(&cgroup)
+    })?;
+    counts.set_sampled(&reported)?;
+    kernel.follow_exchanges(cgroup_root, &followed)
+}
+
+/// Returns the pods of functions and members whose traffic the node's kernel sees.
+fn reported_pods(observed: &ObservedState) -> impl Iterator<Item = (&NodePod, &PodCgroup)> {
+    observed.local_pods().filter_map(|(pod, cgroup)| {
+        if pod.access.as_ref()?.is_sandboxed {
+            return None;
+        }
+        Some((pod, cgroup?))
+    })
+}
+
+fn identify(
+    caller: CallerKey,
+    observed: &ObservedState,
+    policy: &NodePolicy,
+) -> Option<CallingWorkload> {
+    let owner = match caller {
+        CallerKey::Workload(identity) => policy.workloads.get(&identity)?,
+        CallerKey::Address(ip) => &observed.pods.at_address(ip).next()?.owner,
+        CallerKey::Command => return None,
+    };
+    Some(CallingWorkload {
+        owner: owner.clone(),
+        member: policy.members.get(&caller).cloned(),
+    })
+}
+
+fn find_pod(observed: &ObservedState, container: CgroupId) -> Option<CgroupId> {
+    let mut pods = observed.cgroups.pods.values();
+    let pod = pods.find(|pod| cgroups::has_container(&pod.path, container))?;
+    Some(pod.id)
+}
+
+fn nanos_now() -> u64 {
+    kernel::now().as_nanos().try_into().unwrap_or(u64::MAX)
+}

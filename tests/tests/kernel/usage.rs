@@ -1,0 +1,165 @@
+//! Which open connections and requests the agent reports as use.
+
+use anyhow::{Result, ensure};
+use serde_json::json;
+use slimfaas_tests::hostile::forge::to_hex;
+
+use super::actor::Actor;
+use super::agent::wait;
+use super::connections::{CountingNode, POD};
+use super::fixture::with_fixture;
+
+const VISIT: &str = "GET /cart HTTP/1.1\r\n\r\n";
+const CHECK: &str = "GET /health HTTP/1.1\r\n\r\n";
+const SCRAPE: &str = "GET /m HTTP/1.1\r\nX-Prometheus-Scrape-Timeout-Seconds: 9\r\n\r\n";
+const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
+const CHUNKED: &str = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n";
+
+/// Both ends of a connection.
+struct Conversation {
+    server: Actor,
+    client: Actor,
+}
+
+impl Conversation {
+    fn new(node: &CountingNode, server: &str, client: &str) -> Result<Self> {
+        Ok(Self {
+            server: node.start(server)?,
+            client: node.start(client)?,
+        })
+    }
+
+    fn open(&mut self, address: &str) -> Result<()> {
+        self.server.send(&format!("listen-plainly {address}"))?;
+        let port = address.rsplit(':').next().unwrap_or_default();
+        ensure!(self.client.send(&format!("connect 127.0.0.2:{port}"))? == "connected");
+        self.server.send("accept").map(drop)
+    }
+
+    fn ask(&mut self, text: &str) -> Result<()> {
+        self.client
+            .send(&format!("write {}", to_hex(text.as_bytes())))
+            .map(drop)
+    }
+
+    fn answer(&mut self, text: &str) -> Result<()> {
+        self.server
+            .send(&format!("reply {}", to_hex(text.as_bytes())))
+            .map(drop)
+    }
+}
+
+#[test]
+fn http_is_use_from_a_request_to_the_end_of_its_response() {
+    with_fixture("http_is_use", |fixture| {
+        let node = CountingNode::new(fixture)?;
+        let mut talk = Conversation::new(&node, "shop/orders", "edge/envoy")?;
+        let mut agent = node.setup.start_agent_with(&[])?;
+        talk.open(POD)?;
+
+        for (start, end) in [OK.split_at(OK.len() - 1), (CHUNKED, "0\r\n\r\n")] {
+            talk.ask(VISIT)?;
+            node.wait_report("the request is use", |report| report.open == 1)?;
+            talk.answer(start)?;
+            ensure!(
+                node.next_report("orders")?.open == 1,
+                "idle after {start:?}"
+            );
+            talk.answer(end)?;
+            node.wait_report("the connection is idle", |report| {
+                (report.open, report.passive) == (0, 1)
+            })?;
+        }
+
+        agent.terminate(std::time::Duration::from_secs(60))?;
+        talk.ask(VISIT)?;
+        talk.answer("HTTP/1.1 101 Switching Protocols\r\n\r\n")?;
+        let _agent = node.setup.start_agent_with(&[])?;
+        node.wait_report("the WebSocket is use", |report| report.open == 1)
+    });
+}
+
+#[test]
+fn checks_and_scrapes_are_no_use_on_a_connection_that_visitors_share() {
+    with_fixture("checks_and_scrapes", |fixture| {
+        let node = CountingNode::new(fixture)?;
+        let mut talk = Conversation::new(&node, "shop/orders", "edge/envoy")?;
+        let _agent = node.setup.start_agent_with(&[])?;
+        talk.open(POD)?;
+        talk.ask(VISIT)?;
+        talk.answer(OK)?;
+        node.wait_report("the visit is over", |report| {
+            report.version > 0 && report.open == 0
+        })?;
+        let visited = node.next_report("orders")?.version;
+
+        talk.ask(SCRAPE)?;
+        talk.answer(OK)?;
+        talk.ask(CHECK)?;
+        ensure!(node.next_report("orders")?.open == 0, "a slow check is use");
+        talk.answer(OK)?;
+        ensure!(
+            node.next_report("orders")?.version == visited,
+            "a monitor is use"
+        );
+
+        talk.ask(&CHECK.replace("GET", "POST"))?;
+        talk.answer(OK)?;
+        node.wait_report("a POST is use", |report| report.version > visited)
+    });
+}
+
+#[test]
+fn connections_that_are_older_than_the_membership_keep_their_state() {
+    with_fixture("older_than_the_membership", |fixture| {
+        let node = CountingNode::new(fixture)?;
+        node.setup.api.install("faas", &["faas"]);
+        let mut idle = Conversation::new(&node, "faas/web", "edge/envoy")?;
+        let mut session = Conversation::new(&node, "faas/web", "tools/psql")?;
+        let _agent = node.setup.start_agent_with(&[])?;
+        idle.open(POD)?;
+        idle.ask(VISIT)?;
+        idle.answer(OK)?;
+        session.open("0.0.0.0:5432")?;
+        session.ask("select 1;")?;
+        session.answer("1")?;
+
+        node.setup
+            .annotate_namespace("faas", &json!({"SlimFaas/Group": "staging"}));
+
+        wait("only the session is use", || {
+            let report = node.latest_report("web");
+            Ok(report.is_some_and(|report| {
+                (report.open, report.passive) == (1, 1) && report.callers[0] == "tools/psql"
+            }))
+        })
+    });
+}
+
+#[test]
+fn inbound_connections_that_are_older_than_the_agent_count_from_their_next_packet() {
+    with_fixture("older_than_the_agent", |fixture| {
+        let node = CountingNode::new(fixture)?;
+        let mut pool = Conversation::new(&node, "shop/orders", "bank/web")?;
+        let mut proxy = Conversation::new(&node, "shop/orders", "edge/envoy")?;
+        let mut outbound = Conversation::new(&node, "bank/db", "shop/orders")?;
+        pool.open("[::]:5432")?;
+        proxy.open(POD)?;
+        outbound.open("127.0.0.2:6379")?;
+        let _agent = node.setup.start_agent_with(&[])?;
+
+        for (talk, answer) in [(&mut outbound, "1"), (&mut pool, "1"), (&mut proxy, OK)] {
+            talk.ask(VISIT)?;
+            talk.answer(answer)?;
+        }
+        node.wait_report("only the pool is use", |report| {
+            (report.open, report.passive) == (1, 1)
+        })?;
+
+        pool.client.send("close")?;
+        proxy.server.send("close")?;
+        node.wait_report("both have ended", |report| {
+            (report.open, report.passive) == (0, 0)
+        })
+    });
+}

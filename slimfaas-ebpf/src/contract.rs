@@ -553,7 +553,7 @@ impl SocketRole {
 
 record! {
     /// The value in the socket storage of counted pods, and in the map of handshakes. Accepted
-    /// sockets inherit it from their listener. Times are nanoseconds of `CLOCK_MONOTONIC`.
+    /// sockets inherit it from their listener.
     #[derive(Debug)]
     pub struct CountedSocket: 88 bytes {
         /// The pod; for a connection also its caller and kind.
@@ -568,7 +568,7 @@ record! {
         40 => exchange: HttpExchange,
         /// [`SampledRequest::began_at`] of that request; zero if it was not sampled.
         64 => sampled_at: u64,
-        /// Time until which no request is sampled, because the caller's slots were taken.
+        /// Time in jiffies until which no request is sampled, because the caller's slots were taken.
         72 => samples_paused_until: u64,
         /// [`RequestSlot::number`] of the sample.
         80 => slot: u32,

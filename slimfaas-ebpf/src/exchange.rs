@@ -131,6 +131,10 @@ impl HttpExchange {
                 self.phase = ExchangePhase::OPAQUE;
                 return ClientData::Use;
             }
+            // No method begins here. The server has answered before the end of the request's body.
+            ExchangePhase::ANSWERED if !(start as u8).is_ascii_uppercase() => {
+                return ClientData::Use;
+            }
             ExchangePhase::SILENT | ExchangePhase::ANSWERED => {}
             // The end of the last response was missed.
             _ if is_safe => {}

@@ -51,7 +51,7 @@ impl Segment {
     }
 }
 
-/// The place of a segment's data in its packet and in its connection.
+/// The offsets of a segment's data in its packet and in its connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentData {
     /// Both ports, as they are in the header.
@@ -133,6 +133,12 @@ pub fn read_segment(
         options_at: at + TCP_HEADER,
         options_len,
     })
+}
+
+/// Returns whether a packet that starts with these words has IPv4 without options, and then TCP.
+#[inline(always)]
+pub const fn is_plain_ipv4(header: [u32; 5]) -> bool {
+    header[0].to_ne_bytes()[0] == 0x45 && header[2].to_ne_bytes()[1] == TCP
 }
 
 /// Returns the offset of the TCP header; see [`read_segment`].

@@ -80,6 +80,8 @@ pub fn build() -> Result<PathBuf> {
         // The linker derives the BTF type information from the debug information.
         "-Cdebuginfo=2",
         "-Clink-arg=--btf",
+        // Otherwise structures are zeroed and moved by functions that loop over their bytes.
+        "-Clink-arg=--disable-expand-memcpy-in-order",
     ];
     let mut command = toolchain.cargo();
     command

@@ -88,6 +88,16 @@ fn unanswered_requests_streams_and_other_protocols_stay_busy() {
 }
 
 #[test]
+fn the_rest_of_an_answered_request_awaits_no_response() {
+    let mut exchange = HttpExchange::default();
+    for packet in ["> POST / HTTP/1.1\r\n\r\n", EMPTY, "> {}"] {
+        follow(&mut exchange, packet);
+    }
+
+    assert_eq!(exchange.connection_use(), ConnectionUse::IDLE);
+}
+
+#[test]
 fn only_the_time_of_data_counts_for_tls_and_http2_of_an_ingress_controller() {
     for (start, is_ingress, expected) in [
         (TLS_HANDSHAKE, true, ConnectionUse::IDLE),

@@ -133,15 +133,20 @@ pub(super) fn closed(socket: *mut bpf_sock, has_data: bool) {
 /// Records that a direct connection was in use until now, unless the agent decides about that.
 #[inline(always)]
 pub(super) fn end_use(state: &mut CountedSocket) {
+    end_use_of(state, caller_counts(state));
+}
+
+#[inline(always)]
+fn end_use_of(state: &mut CountedSocket, caller: Option<*mut CallerConnections>) {
     if !samples::mark_ended(state)
-        && let Some(caller) = caller_counts(state)
+        && let Some(caller) = caller
     {
         // SAFETY: map elements stay writable while the program runs.
         unsafe { (*caller).used_at = maps::now() };
     }
 }
 
-/// Updates the counts of a direct connection's caller after a step of its exchange.
+/// Updates the counts of a direct connection's caller after the connection has carried data.
 ///
 /// Incoming packets are seen without the socket's lock. They make a connection of HTTP/1 busy and
 /// never idle, so a race can only keep a pod awake.
@@ -149,14 +154,21 @@ pub(super) fn end_use(state: &mut CountedSocket) {
 pub(super) fn update_use(state: &mut CountedSocket) {
     let before = state.counted_as;
     let after = state.exchange.connection_use();
-    if before == after || !state.role.is_counted() {
+    let stays_busy = before == after && after == ConnectionUse::BUSY;
+    if stays_busy || !state.role.is_counted() {
         return;
     }
 
     state.counted_as = after;
-    if let Some(caller) = caller_counts(state) {
+    let caller = caller_counts(state);
+    if let Some(caller) = caller
+        && before != after
+    {
         count_use(caller, after, 1);
         count_use(caller, before, -1);
+    }
+    if after == ConnectionUse::IDLE {
+        end_use_of(state, caller);
     }
 }
 

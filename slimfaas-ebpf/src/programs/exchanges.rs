@@ -13,11 +13,9 @@ use slimfaas_ebpf::contract::{
     ConnectionKey, ConnectionKind, CountedSocket, Identity, IdentityFlags, PortFlags, SocketRole,
     SourceAddress,
 };
-use slimfaas_ebpf::exchange::{
-    ClientData, ConnectionUse, ExchangePhase, ResponseWindow, WINDOW_BYTES,
-};
+use slimfaas_ebpf::exchange::{ClientData, ConnectionUse, ExchangePhase, WINDOW_BYTES};
 use slimfaas_ebpf::policy;
-use slimfaas_ebpf::segment::{SegmentData, find_tcp_header};
+use slimfaas_ebpf::segment::{SegmentData, find_tcp_header, is_plain_ipv4};
 use slimfaas_ebpf::tag::TagCheck;
 
 use super::sock_ops::read_address;
@@ -25,13 +23,15 @@ use super::{connections, guard, maps, samples};
 
 const PASS: i32 = 1;
 const IPPROTO_TCP: u32 = 6;
-/// Maximum number of steps for one packet, which is enough for a response head of 12 KiB.
-const STEPS_MAX: u32 = 256;
+/// Lines of a response head that one call of [`follow_response`] reads.
+const LINES_PER_CALL: u32 = 8;
+/// Maximum number of those calls for one packet, which is enough for a head of 12 KiB.
+const CALLS_MAX: u32 = 32;
 
 #[cgroup_skb(ingress)]
 pub(crate) fn track_requests(context: SkBuffContext) -> i32 {
     let packet = context.skb.skb;
-    if let Some((state, data)) = incoming_data(packet) {
+    if let Some((state, data)) = examine_incoming(packet) {
         receive(state, packet, data);
     }
     PASS
@@ -40,15 +40,16 @@ pub(crate) fn track_requests(context: SkBuffContext) -> i32 {
 #[cgroup_skb(egress)]
 pub(crate) fn track_responses(context: SkBuffContext) -> i32 {
     let packet = context.skb.skb;
-    if let Some(data) = outgoing_data(packet) {
-        send(packet, data);
+    if let Some((state, data)) = examine_outgoing(packet) {
+        send(state, packet, data);
     }
     PASS
 }
 
-/// Returns the new data of a client's packet, if its connection is followed.
+/// Returns the new data of a client's packet, if its connection is followed. A reset ends an
+/// adopted connection.
 #[inline(always)]
-fn incoming_data(packet: *mut __sk_buff) -> Option<(&'static mut CountedSocket, SegmentData)> {
+fn examine_incoming(packet: *mut __sk_buff) -> Option<(&'static mut CountedSocket, SegmentData)> {
     let socket = tcp_socket(packet)?;
     // SAFETY: the storage lives as long as the socket. `connections::update_use` describes races.
     let state = unsafe { &mut *maps::counted_socket(socket)? };
@@ -93,7 +94,7 @@ fn handshake_data(
 
 #[inline(always)]
 fn receive(state: &mut CountedSocket, packet: *mut __sk_buff, data: SegmentData) {
-    let start = guard::load::<8>(packet, data.at).map_or(0, u64::from_le_bytes);
+    let start = u64::from_le_bytes(load_last::<_, 8>(packet, data.len));
     let caller = TagCheck::Valid(state.origin.caller);
     let is_ingress =
         || maps::known(caller).is_some_and(|entry| entry.flags.has(IdentityFlags::INGRESS));
@@ -101,10 +102,14 @@ fn receive(state: &mut CountedSocket, packet: *mut __sk_buff, data: SegmentData)
     let was_busy = state.exchange.connection_use() == ConnectionUse::BUSY;
     let meaning = state.exchange.receive(start, is_ingress);
     if meaning == ClientData::Continuation {
+        // What follows a monitor's request, as after an upgrade to HTTP/2, is not the monitor's.
+        if state.exchange.phase == ExchangePhase::STREAM {
+            samples::mark_ended(state);
+        }
         return;
     }
 
-    if was_busy || state.exchange.phase == ExchangePhase::OPAQUE {
+    if was_busy {
         connections::end_use(state);
     }
     if meaning == ClientData::SafeRequest {
@@ -114,9 +119,10 @@ fn receive(state: &mut CountedSocket, packet: *mut __sk_buff, data: SegmentData)
     connections::update_use(state);
 }
 
-/// Returns the new data of a server's packet, if its connection is followed.
+/// Returns the new data of a server's packet, if its connection is followed. Adopts an unknown
+/// connection, and ends an adopted one at its last packet.
 #[inline(always)]
-fn outgoing_data(packet: *mut __sk_buff) -> Option<SegmentData> {
+fn examine_outgoing(packet: *mut __sk_buff) -> Option<(*mut CountedSocket, SegmentData)> {
     let socket = tcp_socket(packet)?;
     // SAFETY: the storage lives as long as the socket, which is locked.
     let state = unsafe { &mut *maps::get_or_create_counted_socket(socket)? };
@@ -149,29 +155,25 @@ fn outgoing_data(packet: *mut __sk_buff) -> Option<SegmentData> {
     }
     let data = data.since(state.next_sent)?;
     state.next_sent = data.end();
-    Some(data)
+    Some((state, data))
 }
 
 #[inline(always)]
-fn send(packet: *mut __sk_buff, data: SegmentData) {
+fn send(state: *mut CountedSocket, packet: *mut __sk_buff, data: SegmentData) {
     let mut left = data.len;
-    for _ in 0..STEPS_MAX {
+    for _ in 0..CALLS_MAX {
         left = follow_response(packet, left);
         if left == 0 {
             break;
         }
     }
 
-    let Some(state) = socket_state(packet) else {
-        return;
-    };
+    // SAFETY: the storage lives as long as the socket, and `follow_response` has returned.
+    let state = unsafe { &mut *state };
     if left > 0 {
         state.exchange.phase = ExchangePhase::STREAM;
     }
     connections::update_use(state);
-    if state.counted_as == ConnectionUse::IDLE {
-        connections::end_use(state);
-    }
 }
 
 /// Follows the first of the last `len` bytes of a packet, and returns how many are left.
@@ -185,22 +187,36 @@ extern "C" fn follow_response(packet: *mut __sk_buff, len: u32) -> u32 {
         return 0;
     };
 
-    let followed = state.exchange.send(len, |at| {
-        let mut window = ResponseWindow::default();
-        let left = len - at;
-        let wanted = guard::bounded_len::<WINDOW_BYTES>(left);
-        // SAFETY: the context pointer is valid, and the buffer has at least this length.
-        unsafe {
-            bpf_skb_load_bytes(
-                packet.cast(),
-                (*packet).len - left,
-                window.as_mut_ptr().cast(),
-                wanted,
-            )
-        };
-        window
-    });
-    len - followed
+    let mut left = len;
+    for _ in 0..LINES_PER_CALL {
+        left -= state
+            .exchange
+            .send(left, |at| load_last::<_, WINDOW_BYTES>(packet, left - at));
+        if left == 0 {
+            break;
+        }
+    }
+    left
+}
+
+/// Reads the first `N` of the last `len` bytes of a packet into an array of numbers, and pads it with
+/// zeroes. `len` is not zero.
+#[inline(always)]
+fn load_last<T: Default, const N: usize>(packet: *mut __sk_buff, len: u32) -> T {
+    const { assert!(size_of::<T>() == N) };
+    let mut buffer = T::default();
+    let wanted = guard::bounded_len::<N>(len);
+
+    // SAFETY: the context pointer is valid, and the buffer has at least this length.
+    unsafe {
+        bpf_skb_load_bytes(
+            packet.cast(),
+            (*packet).len - len,
+            (&raw mut buffer).cast(),
+            wanted,
+        )
+    };
+    buffer
 }
 
 #[inline(always)]
@@ -306,13 +322,28 @@ fn local_port(socket: *mut bpf_sock) -> u16 {
 
 #[inline(always)]
 fn read_data(packet: *mut __sk_buff) -> Option<SegmentData> {
-    let at = find_tcp_header(&|at| guard::load::<1>(packet, at).map(|[byte]| byte))?;
-    let mut header = [0; 4];
-    let size = size_of_val(&header) as u32;
+    // SAFETY: the kernel gives the context, and allows this field to be read.
+    let len = unsafe { (*packet).len };
 
-    // SAFETY: the kernel gives the context, and the buffer has the given length.
-    unsafe {
-        let result = bpf_skb_load_bytes(packet.cast(), at, header.as_mut_ptr().cast(), size);
-        (result == 0).then_some(SegmentData::new(header, at, (*packet).len))
+    // One call reads both headers of most packets.
+    let [ip @ .., ports, sequence, acknowledged, control] = load_words::<9>(packet, 0)?;
+    if is_plain_ipv4(ip) {
+        return Some(SegmentData::new(
+            [ports, sequence, acknowledged, control],
+            size_of_val(&ip) as u32,
+            len,
+        ));
     }
+
+    let at = find_tcp_header(&|at| guard::load::<1>(packet, at).map(|[byte]| byte))?;
+    Some(SegmentData::new(load_words(packet, at)?, at, len))
+}
+
+#[inline(always)]
+fn load_words<const N: usize>(packet: *mut __sk_buff, at: u32) -> Option<[u32; N]> {
+    let mut words = [0; N];
+    let size = size_of_val(&words) as u32;
+    // SAFETY: the context pointer is valid, and the buffer has the given length.
+    let result = unsafe { bpf_skb_load_bytes(packet.cast(), at, words.as_mut_ptr().cast(), size) };
+    (result == 0).then_some(words)
 }

@@ -1,10 +1,10 @@
 //! Passes the start of GET and HEAD requests to the agent, which knows the requests of monitors.
 //!
 //! A request without a sample counts as use. So a caller needs only a few slots: one that fills
-//! them between two readings of the agent is no monitor.
+//! them between two readings of the agent is not a monitor.
 
 use aya_ebpf::bindings::{__sk_buff, BPF_NOEXIST};
-use aya_ebpf::helpers::generated::bpf_skb_load_bytes;
+use aya_ebpf::helpers::generated::{bpf_jiffies64, bpf_skb_load_bytes};
 use slimfaas_ebpf::contract::{
     CountedSocket, REQUEST_HEAD_BYTES, RequestSlot, SAMPLES_PER_CALLER, SampledRequest,
 };
@@ -12,14 +12,18 @@ use slimfaas_ebpf::segment::SegmentData;
 
 use super::{guard, maps};
 
-/// Time for which a connection is not sampled after it found no free slot, in nanoseconds.
-const PAUSE: u64 = 1_000_000_000;
+/// Time for which a connection is not sampled after it found no free slot, in jiffies: 0.1 to 1 s.
+/// Unlike the clock, they cost nothing to read.
+const PAUSE: u64 = 100;
 
 /// Samples the request that an incoming packet begins, if its caller has a free slot.
 #[inline(always)]
 pub(super) fn take(state: &mut CountedSocket, packet: *mut __sk_buff, data: SegmentData) {
-    let now = maps::now();
-    if now < state.samples_paused_until || maps::SAMPLED_PODS.get_ptr(state.origin.pod).is_none() {
+    // SAFETY: the helper has no arguments.
+    let jiffies = unsafe { bpf_jiffies64() };
+    if jiffies < state.samples_paused_until
+        || maps::SAMPLED_PODS.get_ptr(state.origin.pod).is_none()
+    {
         return;
     }
     let Some(entry) = maps::NEXT_SAMPLE.get_ptr_mut(0) else {
@@ -31,6 +35,7 @@ pub(super) fn take(state: &mut CountedSocket, packet: *mut __sk_buff, data: Segm
     let len = guard::bounded_len::<REQUEST_HEAD_BYTES>(data.len);
     // SAFETY: the context pointer is valid, and the buffer has at least this length.
     unsafe { bpf_skb_load_bytes(packet.cast(), data.at, entry.head.as_mut_ptr().cast(), len) };
+    let now = maps::now();
     entry.request = SampledRequest {
         source: state.source,
         began_at: now,
@@ -53,7 +58,7 @@ pub(super) fn take(state: &mut CountedSocket, packet: *mut __sk_buff, data: Segm
             return;
         }
     }
-    state.samples_paused_until = now + PAUSE;
+    state.samples_paused_until = jiffies + PAUSE;
 }
 
 /// Records that the handshake of a sampled request is complete.

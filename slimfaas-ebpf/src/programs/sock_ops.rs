@@ -1,6 +1,5 @@
 //! `sock_ops`: writes the tag into the SYN of a connecting socket, and checks and counts accepted
-//! connections. Established connections cost nothing, since callbacks are enabled only for the
-//! handshake and for changes of state.
+//! connections. Its callbacks are enabled only for the handshake and for changes of state.
 
 use core::ptr;
 

@@ -80,7 +80,7 @@ fn http_is_use_from_a_request_to_the_end_of_its_response() {
 }
 
 #[test]
-fn checks_and_scrapes_are_no_use_on_a_connection_that_visitors_share() {
+fn checks_and_scrapes_do_not_count_on_a_connection_that_visitors_share() {
     with_fixture("checks_and_scrapes", |fixture| {
         let node = CountingNode::new(fixture)?;
         let mut talk = Conversation::new(&node, "shop/orders", "edge/envoy")?;

@@ -42,7 +42,7 @@ pub(crate) fn has_container(pod: &Path, container: CgroupId) -> bool {
 
 /// Returns the kernel's counts of the cgroups below `root`, which change when one is created or
 /// removed, unless the two cancel out.
-pub(crate) fn census(root: &Path) -> Option<Vec<u8>> {
+pub(crate) fn read_stat(root: &Path) -> Option<Vec<u8>> {
     fs::read(root.join("cgroup.stat")).ok()
 }
 

@@ -19,7 +19,7 @@ use slimfaas_model::time::duration::millis;
 
 use super::observed::CgroupId;
 use crate::api_server::objects::NodePod;
-use crate::limits::AgentLimit;
+use crate::limits::{AgentLimit, largest_holder};
 
 /// Maximum number of callers that a report names for one pod.
 const CALLERS_MAX: usize = 4;
@@ -97,8 +97,10 @@ impl CountedCaller {
         let open = open_count(counts.open);
         let changed_at = Duration::from_nanos(counts.changed_at);
 
-        let mut busy = open.saturating_sub(open_count(counts.idle));
-        if now < changed_at + SILENCE_MAX {
+        // A pool of HTTP connections may hold spare ones, which have never carried a request.
+        let idle = open_count(counts.idle);
+        let mut busy = open.saturating_sub(idle);
+        if idle > 0 || now < changed_at + SILENCE_MAX {
             busy = busy.saturating_sub(open_count(counts.silent));
         }
         let used_at = if busy > 0 {
@@ -127,13 +129,13 @@ impl CountedCaller {
     }
 
     fn relation_to(&self, pod: &NodePod, monitors: &[CallerSelector]) -> CallerRelation {
-        if self
+        if self.is_passive(pod, monitors) {
+            CallerRelation::Passive
+        } else if self
             .member()
             .is_some_and(|member| pod.group.as_ref() == Some(&member.group))
         {
             CallerRelation::Member
-        } else if self.is_passive(pod, monitors) {
-            CallerRelation::Passive
         } else {
             CallerRelation::User
         }
@@ -335,18 +337,12 @@ pub(crate) fn crowding_namespace<'a>(
     reading: &CallerCounts,
     pods: impl Iterator<Item = (&'a Arc<str>, CgroupId)>,
 ) -> Option<&'a Arc<str>> {
-    let mut entries = BTreeMap::<_, usize>::new();
-    for (namespace, cgroup) in pods {
+    let entries = pods.map(|(namespace, cgroup)| {
         let callers = reading.get(&cgroup).into_iter().flat_map(BTreeMap::keys);
         let workloads = callers.filter(|caller| matches!(caller, CallerKey::Workload(_)));
-        *entries.entry(namespace).or_default() += workloads.count();
-    }
-
-    if entries.values().sum::<usize>() < CROWDED_ENTRIES {
-        return None;
-    }
-    let (namespace, _) = entries.into_iter().max_by_key(|(_, count)| *count)?;
-    Some(namespace)
+        (namespace, workloads.count())
+    });
+    largest_holder(entries, CROWDED_ENTRIES)
 }
 
 fn distinct(names: impl Iterator<Item = String>) -> impl Iterator<Item = String> {
@@ -475,12 +471,13 @@ mod tests {
     }
 
     #[test]
-    fn idle_connections_are_no_use_and_silent_ones_only_after_a_second() {
+    fn silent_connections_count_after_a_second_unless_their_caller_has_idle_ones() {
         for (idle, silent, age_ms, expected) in [
             (3, 0, 5000, 0),
             (2, 0, 0, 1),
-            (1, 2, 999, 0),
-            (1, 2, 1000, 2),
+            (1, 2, 5000, 0),
+            (0, 3, 999, 0),
+            (0, 3, 1000, 3),
         ] {
             let changed_at = (NOW_MS - age_ms) * 1_000_000;
             let counts = CallerConnections {
@@ -497,7 +494,7 @@ mod tests {
     }
 
     #[test]
-    fn a_caller_that_stops_is_no_use_but_a_member_that_leaves_is() {
+    fn a_member_that_leaves_counts_as_use_but_a_caller_that_stops_does_not() {
         let departed = [(WEB, outsider("shop", "web"))];
         for (before, after, is_use) in [
             (member("shop", "web"), &[][..], false),

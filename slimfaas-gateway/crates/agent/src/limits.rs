@@ -53,8 +53,8 @@ pub(crate) enum AgentLimit {
     /// A namespace's share of the callers whose connections are counted separately.
     #[error("connections between members count as use, so groups in the namespace may stay awake")]
     Callers,
-    /// Unanswered requests of monitors to one pod.
-    #[error("further unanswered requests of monitors keep a pod awake")]
+    /// A pod's or a namespace's share of the sampled requests.
+    #[error("requests of monitors may keep pods in the namespace awake")]
     MonitorRequests,
     /// Commands in one container.
     #[error("only the oldest commands in a container keep its pod awake")]
@@ -69,6 +69,24 @@ pub(crate) enum AgentLimit {
 
 /// Limits that were exceeded, each with one of the affected namespaces.
 pub(crate) type ExceededLimits = BTreeMap<AgentLimit, Arc<str>>;
+
+/// Adds up the entries of each namespace in a shared map, and returns the namespace with the most if
+/// all together have reached `limit`.
+pub(crate) fn largest_holder<'a>(
+    entries: impl Iterator<Item = (&'a Arc<str>, usize)>,
+    limit: usize,
+) -> Option<&'a Arc<str>> {
+    let mut totals = BTreeMap::<_, usize>::new();
+    for (namespace, count) in entries {
+        *totals.entry(namespace).or_default() += count;
+    }
+
+    if totals.values().sum::<usize>() < limit {
+        return None;
+    }
+    let (namespace, _) = totals.into_iter().max_by_key(|(_, count)| *count)?;
+    Some(namespace)
+}
 
 /// The history of exceeded limits.
 #[derive(Default)]

@@ -5,18 +5,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 
-use slimfaas_ebpf::contract::{RequestSlot, SAMPLES_PER_CALLER, SampledRequest};
+use slimfaas_ebpf::contract::{RequestSlot, SAMPLES_MAX, SAMPLES_PER_CALLER, SampledRequest};
 use slimfaas_model::access::path::RequestPath;
 use slimfaas_model::scaling::monitor::{MonitorRules, SCRAPE_HEADER};
 
 use crate::connections::{CallerCounts, CallerKey};
+use crate::limits::largest_holder;
 use crate::observed::CgroupId;
 
 /// Maximum number of header fields that are examined.
 const FIELDS_MAX: usize = 64;
 /// One pod's share of the kernel's samples between two readings.
 const KEPT_PER_POD: u32 = SAMPLES_PER_CALLER;
+/// Number of samples from which namespaces compete for the kernel's map.
+const CROWDED_SAMPLES: usize = SAMPLES_MAX as usize / 4 * 3;
 
 /// A GET or HEAD request on a direct connection.
 pub(crate) struct RequestSample {
@@ -29,7 +33,7 @@ pub(crate) struct RequestSample {
 
 /// The consequences of a reading of samples.
 #[derive(Default)]
-pub(crate) struct JudgedSamples {
+pub(crate) struct ClassifiedSamples {
     /// The samples to remove. If its request is unanswered, the kernel then counts that as use.
     pub(crate) finished: Vec<RequestSlot>,
     /// The pods that have exceeded their share.
@@ -38,13 +42,13 @@ pub(crate) struct JudgedSamples {
 
 /// Corrects `counts` by `samples`, which must be read later. `read_during` spans the reading of the
 /// counts, in nanoseconds of `CLOCK_MONOTONIC`.
-pub(crate) fn judge<'a>(
+pub(crate) fn classify<'a>(
     samples: &[RequestSample],
     counts: &mut CallerCounts,
     read_during: &RangeInclusive<u64>,
     rules_of: impl Fn(CgroupId) -> Option<&'a MonitorRules>,
-) -> JudgedSamples {
-    let mut judged = JudgedSamples::default();
+) -> ClassifiedSamples {
+    let mut classified = ClassifiedSamples::default();
     let mut kept = BTreeMap::<CgroupId, u32>::new();
 
     for RequestSample {
@@ -66,7 +70,7 @@ pub(crate) fn judge<'a>(
         let is_monitor = rules_of(slot.pod).is_some_and(|rules| is_monitor(head, rules));
         if !is_monitor || request.is_counted == 0 {
             counts.used_at = counts.used_at.max(request.began_at).max(request.ended_at);
-            judged.finished.push(*slot);
+            classified.finished.push(*slot);
             continue;
         }
 
@@ -77,15 +81,22 @@ pub(crate) fn judge<'a>(
 
         let kept = kept.entry(slot.pod).or_default();
         if !is_unanswered {
-            judged.finished.push(*slot);
+            classified.finished.push(*slot);
         } else if *kept < KEPT_PER_POD {
             *kept += 1;
         } else {
-            judged.finished.push(*slot);
-            judged.crowded.insert(slot.pod);
+            classified.finished.push(*slot);
+            classified.crowded.insert(slot.pod);
         }
     }
-    judged
+    classified
+}
+
+/// Returns the namespace with the most samples, given that of each, if the map is about to be full.
+pub(crate) fn crowding_namespace<'a>(
+    namespaces: impl Iterator<Item = &'a Arc<str>>,
+) -> Option<&'a Arc<str>> {
+    largest_holder(namespaces.map(|namespace| (namespace, 1)), CROWDED_SAMPLES)
 }
 
 fn is_monitor(head: &[u8], rules: &MonitorRules) -> bool {
@@ -138,14 +149,14 @@ mod tests {
         }
     }
 
-    /// Judges samples against counts that were read between the times 10 and 20.
-    fn judged(samples: &[RequestSample]) -> (CallerConnections, JudgedSamples) {
+    /// Classifies samples against counts that were read between the times 10 and 20.
+    fn classified(samples: &[RequestSample]) -> (CallerConnections, ClassifiedSamples) {
         let rules = rules();
         let mut counts = CallerCounts::new();
-        let judged = judge(samples, &mut counts, &(10..=20), |_| Some(&rules));
+        let classified = classify(samples, &mut counts, &(10..=20), |_| Some(&rules));
 
         let counts = counts.into_values().flat_map(BTreeMap::into_values).next();
-        (counts.unwrap_or_default(), judged)
+        (counts.unwrap_or_default(), classified)
     }
 
     #[test]
@@ -182,20 +193,29 @@ mod tests {
             (sample(VISIT, 1, 5), 0, 5, 1),
         ] {
             let request = sample.request;
-            let (counts, judged) = judged(&[sample]);
+            let (counts, classified) = classified(&[sample]);
 
-            let found = (counts.idle, counts.used_at, judged.finished.len());
+            let found = (counts.idle, counts.used_at, classified.finished.len());
             assert_eq!(found, (idle, used_at, finished), "{request:?}");
         }
+    }
+
+    #[test]
+    fn the_namespace_with_the_most_samples_gives_way_before_the_map_is_full() {
+        let [shop, evil]: [Arc<str>; 2] = ["shop".into(), "evil".into()];
+        let flood = || std::iter::repeat_n(&evil, CROWDED_SAMPLES - 1);
+
+        assert_eq!(crowding_namespace(flood()), None);
+        assert_eq!(crowding_namespace(flood().chain([&shop])), Some(&evil));
     }
 
     #[test]
     fn a_pod_keeps_only_its_share_of_unanswered_checks() {
         let samples: Vec<_> = (0..KEPT_PER_POD + 3).map(|_| sample(CHECK, 1, 0)).collect();
 
-        let (_, judged) = judged(&samples);
+        let (_, classified) = classified(&samples);
 
-        assert_eq!(judged.finished.len(), 3);
-        assert_eq!(judged.crowded, [0].into());
+        assert_eq!(classified.finished.len(), 3);
+        assert_eq!(classified.crowded, [0].into());
     }
 }

@@ -34,7 +34,7 @@ use super::redirects::{DestinationKind, RedirectPlan};
 use super::rotation::random_key;
 use super::sampler::UseSampler;
 use super::status::AgentStatus;
-use super::{cgroups, denials, kernel, policy, sampler, status, uninstall};
+use super::{cgroups, denials, kernel, policy, status, uninstall};
 use crate::api_server::objects::{AgentSecret, AgentWatch, NodeChange, RbacEvent};
 use crate::api_server::{NodeApi, NodeApiError};
 use crate::kernel::pins::{Pins, PinsError};
@@ -357,8 +357,8 @@ struct Agent {
     /// Number of updates that the kernel has rejected.
     failed_updates: u64,
     fast_scan_until: Instant,
-    /// The result of [`cgroups::census`] before the last scan.
-    census: Option<Vec<u8>>,
+    /// The result of [`cgroups::read_stat`] before the last scan.
+    cgroup_stat: Option<Vec<u8>>,
     /// Time from the last update of the redirects to the next, if that cannot wait for a tick.
     traffic_period: Option<Duration>,
 }
@@ -408,7 +408,7 @@ impl Agent {
             limits: LimitHistory::default(),
             failed_updates: 0,
             fast_scan_until: clock::now(),
-            census: None,
+            cgroup_stat: None,
             traffic_period: Some(TRAFFIC_PERIOD),
         })
     }
@@ -500,6 +500,9 @@ impl Agent {
 
         if is_tick && self.is_attached {
             self.release_overdue_pods();
+            if !self.sampler.is_following() {
+                self.count_connections();
+            }
             if let Err(error) = self.check_for_hook_conflict() {
                 tracing::warn!(%error, "failed to query the root cgroup's programs; will retry");
             }
@@ -650,12 +653,12 @@ impl Agent {
     fn may_have_new_cgroups(&self, last_runs: &LastRuns, now: Instant) -> bool {
         now >= last_runs.scan + SCAN_PERIOD
             || self.observed.pods_without_cgroup() > 0
-            || cgroups::census(&self.cgroup_root) != self.census
+            || cgroups::read_stat(&self.cgroup_root) != self.cgroup_stat
     }
 
     async fn scan_cgroups(&mut self) -> Result<(), AgentError> {
         let root = self.cgroup_root.clone();
-        let census = cgroups::census(&root);
+        let cgroup_stat = cgroups::read_stat(&root);
         // A full node has hundreds of directories.
         let found = tokio::task::spawn_blocking(move || cgroups::find(&root))
             .await
@@ -666,7 +669,7 @@ impl Agent {
                 source,
             })?;
 
-        self.census = census;
+        self.cgroup_stat = cgroup_stat;
         let has_changed = self.observed.set_cgroups(found);
         if has_changed {
             self.mark_outdated(PolicyImpact::Node);
@@ -784,10 +787,11 @@ impl Agent {
     }
 
     fn count_connections(&mut self) {
-        let result =
-            sampler::follow_connections(&mut self.kernel, &self.observed, &self.cgroup_root);
+        let result = self
+            .sampler
+            .follow(&mut self.kernel, &self.observed, &self.cgroup_root);
         if let Err(error) = result {
-            tracing::error!(%error, "failed to follow the connections of a pod; it may sleep too early or not at all");
+            tracing::error!(%error, "failed to follow the connections of a pod; will retry");
         }
     }
 

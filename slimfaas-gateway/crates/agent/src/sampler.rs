@@ -1,7 +1,7 @@
 //! Reads from the kernel who uses the pods of this node, and keeps room in its maps.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,12 +17,19 @@ use crate::observed::{CgroupId, ObservedState, PodCgroup};
 use crate::policy::NodePolicy;
 use crate::{cgroups, requests};
 
+/// Time for which the requests to a namespace are not sampled after they have crowded out others.
+const CROWDING_PAUSE: Duration = Duration::from_secs(600);
+
 type LocalPods<'a> = BTreeMap<CgroupId, &'a NodePod>;
 
 pub(crate) struct UseSampler {
     callers: PodCallers,
     /// The pod of each container that runs a command; `None` if it is not a pod of this node.
     container_pods: BTreeMap<CgroupId, Option<CgroupId>>,
+    /// The end of each namespace's [`CROWDING_PAUSE`].
+    unsampled_until: BTreeMap<Arc<str>, Duration>,
+    /// The programs that follow requests are attached to all pods that need them.
+    is_following: bool,
     exceeded: ExceededLimits,
 }
 
@@ -32,6 +39,8 @@ impl UseSampler {
         Self {
             callers: PodCallers::new(monitors),
             container_pods: BTreeMap::new(),
+            unsampled_until: BTreeMap::new(),
+            is_following: false,
             exceeded: ExceededLimits::new(),
         }
     }
@@ -39,6 +48,47 @@ impl UseSampler {
     /// Returns the limits that were exceeded since the last call.
     pub(crate) fn take_exceeded(&mut self) -> ExceededLimits {
         std::mem::take(&mut self.exceeded)
+    }
+
+    /// Returns whether the last [`Self::follow`] has succeeded.
+    pub(crate) fn is_following(&self) -> bool {
+        self.is_following
+    }
+
+    /// Makes the kernel count and follow the connections of the current pods.
+    pub(crate) fn follow(
+        &mut self,
+        kernel: &mut Kernel,
+        observed: &ObservedState,
+        cgroup_root: &Path,
+    ) -> Result<(), KernelError> {
+        let followed = followed_pods(observed);
+        let cgroups = observed.cgroups.pods.values();
+        let existing: BTreeSet<_> = cgroups.map(|cgroup| cgroup.id).collect();
+
+        self.is_following = false;
+        let counts = &kernel.connections;
+        counts.reconcile(followed.keys().copied(), |cgroup| {
+            existing.contains(&cgroup)
+        })?;
+        self.select_sampled(counts, observed)?;
+        kernel.follow_exchanges(cgroup_root, &followed)?;
+        self.is_following = true;
+        Ok(())
+    }
+
+    /// Samples requests only in pods that have opted in.
+    fn select_sampled(
+        &mut self,
+        counts: &ConnectionCounts,
+        observed: &ObservedState,
+    ) -> Result<(), KernelError> {
+        self.unsampled_until
+            .retain(|_, until| kernel::now() < *until);
+        let pods = reported_pods(observed)
+            .filter(|(pod, _)| !self.unsampled_until.contains_key(&pod.owner.namespace))
+            .map(|(_, cgroup)| cgroup.id);
+        counts.set_sampled(&pods.collect())
     }
 
     /// Returns a report on each pod of a function or a member.
@@ -56,6 +106,9 @@ impl UseSampler {
         let now = kernel::now();
 
         let mut reading = self.read_callers(counts, &pods)?;
+        if !self.unsampled_until.is_empty() {
+            self.select_sampled(counts, observed)?;
+        }
         self.evict_callers(counts, &pods, &mut reading)?;
         if let Some(commands) = &mut kernel.commands {
             self.add_commands(commands, observed, &pods, &mut reading)?;
@@ -98,12 +151,32 @@ impl UseSampler {
         let mut reading = counts.callers()?;
         let read_during = began_at..=nanos_now();
 
+        // Without the programs, a connection would stay idle whatever it carries.
+        if !self.is_following {
+            for caller in reading.values_mut().flat_map(BTreeMap::values_mut) {
+                caller.idle = 0;
+            }
+        }
+
+        let samples = counts.samples()?;
+        let sampled_pods = samples
+            .iter()
+            .filter_map(|sample| pods.get(&sample.slot.pod));
+        if let Some(namespace) =
+            requests::crowding_namespace(sampled_pods.map(|pod| &pod.owner.namespace))
+        {
+            self.unsampled_until
+                .insert(Arc::clone(namespace), kernel::now() + CROWDING_PAUSE);
+            self.exceeded
+                .insert(AgentLimit::MonitorRequests, Arc::clone(namespace));
+        }
+
         let rules_of = |pod| Some(&pods.get(&pod)?.access.as_ref()?.monitors);
-        let judged = requests::judge(&counts.samples()?, &mut reading, &read_during, rules_of);
-        for slot in judged.finished {
+        let classified = requests::classify(&samples, &mut reading, &read_during, rules_of);
+        for slot in classified.finished {
             counts.remove_sample(slot)?;
         }
-        for pod in judged.crowded.iter().filter_map(|pod| pods.get(pod)) {
+        for pod in classified.crowded.iter().filter_map(|pod| pods.get(pod)) {
             self.record(AgentLimit::MonitorRequests, pod);
         }
         Ok(reading)
@@ -181,33 +254,21 @@ impl UseSampler {
     }
 }
 
-/// Makes the kernel follow the connections of the reported pods, and of those that may join a group:
-/// only its past tells an idle connection from a silent session. No request to the latter is sampled.
-pub(crate) fn follow_connections(
-    kernel: &mut Kernel,
-    observed: &ObservedState,
-    cgroup_root: &Path,
-) -> Result<(), KernelError> {
-    let reported: BTreeSet<_> = reported_pods(observed)
-        .map(|(_, cgroup)| cgroup.id)
-        .collect();
-    let mut followed = BTreeMap::new();
-    for (pod, cgroup) in observed.local_pods() {
-        let Some(cgroup) = cgroup else { continue };
-        let may_join = pod.inherits_group && observed.authority.is_declared(&pod.owner.namespace);
-        if may_join || reported.contains(&cgroup.id) {
-            followed.insert(cgroup.id, cgroup.path.clone());
-        }
-    }
+/// Returns the reported pods, and those that may join a group: only its past tells an idle
+/// connection from a silent session.
+fn followed_pods(observed: &ObservedState) -> BTreeMap<CgroupId, PathBuf> {
+    let candidates = observed
+        .local_pods()
+        .filter(|(pod, _)| {
+            pod.inherits_group && observed.authority.is_declared(&pod.owner.namespace)
+        })
+        .filter_map(|(_, cgroup)| cgroup);
+    let reported = reported_pods(observed).map(|(_, cgroup)| cgroup);
 
-    let cgroups = observed.cgroups.pods.values();
-    let existing: BTreeSet<_> = cgroups.map(|cgroup| cgroup.id).collect();
-    let counts = &kernel.connections;
-    counts.reconcile(followed.keys().copied(), |cgroup| {
-        existing.contains(&cgroup)
-    })?;
-    counts.set_sampled(&reported)?;
-    kernel.follow_exchanges(cgroup_root, &followed)
+    candidates
+        .chain(reported)
+        .map(|cgroup| (cgroup.id, cgroup.path.clone()))
+        .collect()
 }
 
 /// Returns the pods of functions and members whose traffic the node's kernel sees.

@@ -5,8 +5,7 @@
 //! bottleneck, such as a saturated database, so they do not decide alone. Queued calls and long
 //! calls outlast any window of arrivals, so for them the unfinished work decides.
 //!
-//! [`recommend_replicas`] has the steps in order; `docs/reference/scaling.md` explains them,
-//! `tests/sim/src/scaling.rs` measures them.
+//! [`recommend_replicas`] has the steps in order, and `tests/sim/src/scaling.rs` measures them.
 
 use std::collections::VecDeque;
 use std::time::Duration;

@@ -1,5 +1,5 @@
 //! The backup format: a stream of records that is written and verified in one pass, with one record
-//! in memory. `docs/internals/storage-format.md` specifies it. All functions block.
+//! in memory. `docs/internals/storage-format.md` gives its framing. All functions block.
 
 use std::io::{self, Read, Write};
 

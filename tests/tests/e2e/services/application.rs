@@ -44,7 +44,6 @@ pub(super) fn sleeps_and_wakes(fixture: &Fixture, caller: &PodInfo) -> Result<()
     wait("the application has started once", TIMEOUT, || {
         login(ingress).map(Some)
     })?;
-    // Traefik keeps idle connections for 90 s, which keep the application awake.
     for (_, name) in WORKLOADS {
         wait_state(fixture, caller, name, "Held")?;
     }

@@ -70,7 +70,7 @@ fn no_call_is_lost_while_functions_sleep_and_wake() -> Result<()> {
     );
     let callers = deploy_callers(&fixture)?;
     deploy_traefik(&fixture, &callers[0].node)?;
-    // Its idle connections would keep the functions awake.
+    // A closing covers only new connections; idle ones end as in any rollout.
     let path = "/spec/template/spec/containers/0/args/-";
     let patch =
         json!([{"op": "add", "path": path, "value": "--serverstransport.maxidleconnsperhost=-1"}]);

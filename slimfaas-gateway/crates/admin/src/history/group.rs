@@ -123,7 +123,7 @@ fn advice(members: &[Arc<Function>]) -> Vec<String> {
     if !uncalled.is_empty() {
         let names = uncalled.join(", ");
         advice.push(format!(
-            "No Service leads to {names}: {OUTBOUND_WORK_ADVICE}."
+            "Members without a Service ({names}): {OUTBOUND_WORK_ADVICE}."
         ));
     }
     advice

@@ -138,7 +138,11 @@ fn previews_an_application_that_sleeps_as_a_whole() {
         object("cert-manager.io/v1", "Certificate", "web", json!({})),
     ]);
 
-    assert_eq!(report.findings, []);
+    let [note] = &report.findings[..] else {
+        panic!("{:?}", report.findings);
+    };
+    assert_eq!(note.object, "Deployment shop/mailer");
+    assert!(note.message.contains("outbound connection"), "{note:?}");
     let group = &report.groups[0];
     let sleeps: Vec<_> = group
         .sleeps

@@ -2,7 +2,6 @@
 
 use http::Method;
 use slimfaas_model::access::caller::Caller;
-use slimfaas_model::queue::call::without_secret;
 use slimfaas_platform::clock;
 use slimfaas_registry::view::Function;
 use slimfaas_registry::wake::WakingRequest;
@@ -12,6 +11,8 @@ use crate::context::connection::Connection;
 
 /// Maximum number of characters that are kept of a path, and of a user agent.
 const PART_CHARS_MAX: usize = 90;
+/// Maximum length of a path segment that is kept. A longer one may be a token, as in a webhook's URL.
+const SEGMENT_BYTES_MAX: usize = 16;
 
 /// Records a request if it finds the function or its group asleep.
 #[inline]
@@ -36,9 +37,33 @@ pub(crate) fn record(
 
 /// Describes an HTTP request, whose `path` has no query.
 pub(crate) fn describe_http(method: &Method, path: &str, user_agent: Option<&[u8]>) -> String {
-    let path = without_secret(path);
+    let segments = path.split('/').map(|segment| {
+        if segment.len() > SEGMENT_BYTES_MAX {
+            "..."
+        } else {
+            segment
+        }
+    });
+    let path = Vec::from_iter(segments).join("/");
+
     match user_agent.map(String::from_utf8_lossy) {
         Some(agent) => format!("{method} {path:.PART_CHARS_MAX$} ({agent:.PART_CHARS_MAX$})"),
         None => format!("{method} {path:.PART_CHARS_MAX$}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn omits_tokens_and_control_characters() {
+        let path = "/hooks/6ba7b810-9dad-11d1-80b4/run";
+        let text = describe_http(&Method::POST, path, Some(b"curl\x1b\xff"));
+
+        assert_eq!(
+            WakingRequest::new(0, &text).text(),
+            "POST /hooks/.../run (curl)"
+        );
     }
 }

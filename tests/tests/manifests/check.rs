@@ -268,6 +268,11 @@ fn planted_mistakes_are_found() -> Result<()> {
             service("edge", "LoadBalancer"),
         ])
     })?;
+    finds("DefaultTrust: Untrusted", &|all| {
+        let mut proxy = workload("edge", "nginx:1", &json!({}));
+        proxy["spec"]["template"]["spec"]["hostNetwork"] = json!(true);
+        all.extend([proxy, service("edge", "LoadBalancer")])
+    })?;
     finds("targetPort web", &|all| {
         all[1]["spec"]["ports"][0]["targetPort"] = json!("web")
     })?;

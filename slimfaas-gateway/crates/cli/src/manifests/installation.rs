@@ -251,8 +251,8 @@ fn trusted_containers(object: &Value) -> Option<Vec<Container>> {
     let labels = metadata.labels.unwrap_or_default();
     let pod_annotations = metadata.annotations.unwrap_or_default();
 
-    let is_external = pod.host_network == Some(true)
-        || annotations::pod_trust(&labels, &pod_annotations) != Trust::Trusted;
+    // Agents identify pods on the node's network too.
+    let is_external = annotations::pod_trust(&labels, &pod_annotations) != Trust::Trusted;
     if is_external || annotations::is_function(&pod_annotations) {
         return None;
     }

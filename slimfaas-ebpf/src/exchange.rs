@@ -66,7 +66,7 @@ impl ExchangePhase {
 }
 
 flags! {
-    /// What is known of the current response.
+    /// Properties of the current response.
     pub struct ResponseFlags;
 }
 
@@ -98,7 +98,7 @@ record! {
     pub struct HttpExchange: 24 bytes {
         /// The state.
         0 => phase: ExchangePhase,
-        /// What is known of the response.
+        /// Properties of the response so far.
         4 => flags: ResponseFlags,
         /// Bytes that are left of a body of a known length.
         8 => remaining: u64,

@@ -5,7 +5,7 @@ use aya_ebpf::bindings::{
     __sk_buff, BPF_F_CURRENT_NETNS, BPF_TCP_ESTABLISHED, bpf_sock, bpf_sock_tuple,
 };
 use aya_ebpf::helpers::generated::{
-    bpf_sk_fullsock, bpf_sk_lookup_tcp, bpf_sk_release, bpf_skb_load_bytes, bpf_tcp_sock,
+    bpf_sk_fullsock, bpf_sk_lookup_tcp, bpf_sk_release, bpf_tcp_sock,
 };
 use aya_ebpf::macros::cgroup_skb;
 use aya_ebpf::programs::SkBuffContext;
@@ -15,9 +15,10 @@ use slimfaas_ebpf::contract::{
 };
 use slimfaas_ebpf::exchange::{ClientData, ConnectionUse, ExchangePhase, WINDOW_BYTES};
 use slimfaas_ebpf::policy;
-use slimfaas_ebpf::segment::{SegmentData, find_tcp_header, is_plain_ipv4};
+use slimfaas_ebpf::segment::SegmentData;
 use slimfaas_ebpf::tag::TagCheck;
 
+use super::skb::{load_last, read_data, source_address};
 use super::sock_ops::read_address;
 use super::{connections, guard, maps, samples};
 
@@ -84,7 +85,7 @@ fn handshake_data(
 
     let key = ConnectionKey {
         pod,
-        source: guard::source_address(packet)?,
+        source: source_address(packet)?,
         ports: data.ports.into(),
     };
     // SAFETY: map elements stay writable while the program runs.
@@ -199,26 +200,6 @@ extern "C" fn follow_response(packet: *mut __sk_buff, len: u32) -> u32 {
     left
 }
 
-/// Reads the first `N` of the last `len` bytes of a packet into an array of numbers, and pads it with
-/// zeroes. `len` is not zero.
-#[inline(always)]
-fn load_last<T: Default, const N: usize>(packet: *mut __sk_buff, len: u32) -> T {
-    const { assert!(size_of::<T>() == N) };
-    let mut buffer = T::default();
-    let wanted = guard::bounded_len::<N>(len);
-
-    // SAFETY: the context pointer is valid, and the buffer has at least this length.
-    unsafe {
-        bpf_skb_load_bytes(
-            packet.cast(),
-            (*packet).len - len,
-            (&raw mut buffer).cast(),
-            wanted,
-        )
-    };
-    buffer
-}
-
 #[inline(always)]
 fn socket_state(packet: *mut __sk_buff) -> Option<&'static mut CountedSocket> {
     // SAFETY: the storage lives as long as the socket, which is locked for an outgoing packet.
@@ -318,32 +299,4 @@ fn tcp_socket(packet: *mut __sk_buff) -> Option<*mut bpf_sock> {
 fn local_port(socket: *mut bpf_sock) -> u16 {
     // SAFETY: not null, and the kernel allows this field to be read.
     unsafe { (*socket).src_port as u16 }
-}
-
-#[inline(always)]
-fn read_data(packet: *mut __sk_buff) -> Option<SegmentData> {
-    // SAFETY: the kernel gives the context, and allows this field to be read.
-    let len = unsafe { (*packet).len };
-
-    // One call reads both headers of most packets.
-    let [ip @ .., ports, sequence, acknowledged, control] = load_words::<9>(packet, 0)?;
-    if is_plain_ipv4(ip) {
-        return Some(SegmentData::new(
-            [ports, sequence, acknowledged, control],
-            size_of_val(&ip) as u32,
-            len,
-        ));
-    }
-
-    let at = find_tcp_header(&|at| guard::load::<1>(packet, at).map(|[byte]| byte))?;
-    Some(SegmentData::new(load_words(packet, at)?, at, len))
-}
-
-#[inline(always)]
-fn load_words<const N: usize>(packet: *mut __sk_buff, at: u32) -> Option<[u32; N]> {
-    let mut words = [0; N];
-    let size = size_of_val(&words) as u32;
-    // SAFETY: the context pointer is valid, and the buffer has the given length.
-    let result = unsafe { bpf_skb_load_bytes(packet.cast(), at, words.as_mut_ptr().cast(), size) };
-    (result == 0).then_some(words)
 }

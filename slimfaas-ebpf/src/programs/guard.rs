@@ -10,12 +10,13 @@ use aya_ebpf::macros::cgroup_skb;
 use aya_ebpf::programs::SkBuffContext;
 use slimfaas_ebpf::contract::{
     CGROUP_LEVELS, ConnectionKey, DenialKey, Identity, KernelSetting, OPTIONS_LEN_MAX, PortFlags,
-    RuleFlags, SocketTag, SourceAddress,
+    RuleFlags, SocketTag,
 };
 use slimfaas_ebpf::policy::{self, GuardOutcome, SynSender};
 use slimfaas_ebpf::segment::{Segment, read_segment};
 use slimfaas_ebpf::tag::{self, TagCheck, TagOption};
 
+use super::skb::{load, source_address};
 use super::{connections, log, maps};
 
 const PASS: i32 = 1;
@@ -170,15 +171,6 @@ pub(super) fn connection(
 }
 
 #[inline(always)]
-pub(super) fn load<const N: usize>(packet: *mut __sk_buff, at: u32) -> Option<[u8; N]> {
-    let mut bytes = [0; N];
-    // SAFETY: the context pointer is valid, and the buffer has the given length.
-    let result =
-        unsafe { bpf_skb_load_bytes(packet.cast(), at, bytes.as_mut_ptr().cast(), N as u32) };
-    if result == 0 { Some(bytes) } else { None }
-}
-
-#[inline(always)]
 pub(super) fn read(packet: *mut __sk_buff) -> Option<Segment> {
     let byte = |at| load::<1>(packet, at).map(|[byte]| byte);
     let word = |at| load::<4>(packet, at).map(u32::from_be_bytes);
@@ -202,16 +194,6 @@ fn forget(scratch: *mut u64, number: usize) -> usize {
         ptr::write_volatile(scratch, number as u64);
         ptr::read_volatile(scratch) as usize
     }
-}
-
-/// Limits a length that is not zero to `MAX`, a power of two, in a form whose bounds all verifiers
-/// recognize.
-#[inline(always)]
-pub(super) fn bounded_len<const MAX: usize>(len: u32) -> u32 {
-    let last = (len as usize).min(MAX).wrapping_sub(1);
-    // SAFETY: a local value. The volatile read keeps the compiler from simplifying the expression.
-    let last = unsafe { ptr::read_volatile(&raw const last) };
-    (last & (MAX - 1)) as u32 + 1
 }
 
 /// Checks the tag, and returns the result of [`tag::is_translated`] too.
@@ -270,22 +252,4 @@ fn plainly_some(len: u32) -> u32 {
     // SAFETY: a local value. The volatile read keeps the compiler from simplifying the expression.
     let words = unsafe { ptr::read_volatile(&raw const len) } / 4;
     (words.wrapping_sub(1) & 15) * 4 + 4
-}
-
-#[inline(always)]
-pub(super) fn source_address(packet: *mut __sk_buff) -> Option<SourceAddress> {
-    let [first] = load::<1>(packet, 0)?;
-    if first >> 4 == 6 {
-        let word = |at| load::<4>(packet, at).map(u32::from_ne_bytes);
-        Some(SourceAddress::from_ipv6([
-            word(8)?,
-            word(12)?,
-            word(16)?,
-            word(20)?,
-        ]))
-    } else {
-        Some(SourceAddress::from_ipv4(u32::from_ne_bytes(load::<4>(
-            packet, 12,
-        )?)))
-    }
 }

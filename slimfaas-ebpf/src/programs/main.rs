@@ -1,5 +1,5 @@
-//! The eBPF programs, one file per hook; `maps` is shared. They look up data and apply the
-//! library's decisions.
+//! The eBPF programs, one file per hook; `maps` and `skb` are shared. They look up data and apply
+//! the library's decisions.
 #![no_std]
 #![no_main]
 #![feature(asm_experimental_arch)]
@@ -16,6 +16,7 @@ mod guard;
 mod log;
 mod maps;
 mod samples;
+mod skb;
 mod sock_ops;
 
 /// The kernel provides some helpers only to programs with a GPL-compatible licence.

@@ -10,7 +10,7 @@ use slimfaas_ebpf::contract::{
 };
 use slimfaas_ebpf::segment::SegmentData;
 
-use super::{guard, maps};
+use super::{maps, skb};
 
 /// Time for which a connection is not sampled after it found no free slot, in jiffies: 0.1 to 1 s.
 /// Unlike the clock, they cost nothing to read.
@@ -32,7 +32,7 @@ pub(super) fn take(state: &mut CountedSocket, packet: *mut __sk_buff, data: Segm
     // SAFETY: the value belongs to this CPU; nothing else writes it while this runs.
     let entry = unsafe { &mut *entry };
 
-    let len = guard::bounded_len::<REQUEST_HEAD_BYTES>(data.len);
+    let len = skb::bounded_len::<REQUEST_HEAD_BYTES>(data.len);
     // SAFETY: the context pointer is valid, and the buffer has at least this length.
     unsafe { bpf_skb_load_bytes(packet.cast(), data.at, entry.head.as_mut_ptr().cast(), len) };
     let now = maps::now();

@@ -1,4 +1,4 @@
-//! Which open connections and requests the agent reports as use.
+//! The agent reports requests and sessions as use, but not monitors and idle connections.
 
 use anyhow::{Result, ensure};
 use serde_json::json;

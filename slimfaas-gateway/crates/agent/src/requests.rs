@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use slimfaas_ebpf::contract::{RequestSlot, SAMPLES_MAX, SAMPLES_PER_CALLER, SampledRequest};
 use slimfaas_model::access::path::RequestPath;
-use slimfaas_model::scaling::monitor::{MonitorRules, SCRAPE_HEADER};
+use slimfaas_model::monitor::{MonitorRules, SCRAPE_HEADER};
 
 use crate::connections::{CallerCounts, CallerKey};
 use crate::limits::largest_holder;

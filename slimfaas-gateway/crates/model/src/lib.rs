@@ -6,7 +6,8 @@
 //! - how the features of a function combine: [`plan`];
 //! - access control: [`access`], and the reports of the node [`agent`];
 //! - stored work: [`queue`] and [`job`], their [`id`], and their binary encoding in [`codec`];
-//! - replicas: [`scaling`], their [`resources`], and the [`service`] in front of them;
+//! - replicas: [`scaling`], their [`resources`], the [`service`] in front of them, and the
+//!   requests of a [`monitor`], which let them sleep;
 //! - general values: [`net`], [`time`], [`hash`] and [`json`];
 //! - status and metrics: [`failure`], [`problem`], [`stats`], [`status`].
 #![deny(missing_docs, clippy::missing_errors_doc)]
@@ -20,6 +21,7 @@ pub mod hash;
 pub mod id;
 pub mod job;
 pub mod json;
+pub mod monitor;
 pub mod net;
 pub mod plan;
 pub mod problem;

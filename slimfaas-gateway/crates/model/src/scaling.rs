@@ -6,7 +6,6 @@
 pub mod autoscaler;
 pub mod freeze;
 pub mod group;
-pub mod monitor;
 pub mod operator;
 pub mod schedule;
 pub mod trigger;

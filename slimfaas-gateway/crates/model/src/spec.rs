@@ -13,9 +13,9 @@ use crate::access::visibility::{
     CallerSelector, DirectAccess, EventSubscription, PathRule, Trust, Visibility,
 };
 use crate::codec::tagged;
+use crate::monitor::MonitorRules;
 use crate::net::network::IpNetwork;
 use crate::queue::retry_budget::POSTPONEMENT_DEFAULT;
-use crate::scaling::monitor::MonitorRules;
 use crate::scaling::schedule::Schedule;
 use crate::time::cron::ConcurrencyPolicy;
 

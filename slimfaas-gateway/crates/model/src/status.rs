@@ -1,5 +1,7 @@
 //! The state of a function and of its guards, as operators see it.
 
+use std::sync::Arc;
+
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use strum::{Display, IntoStaticStr};
@@ -72,4 +74,29 @@ pub struct DeniedCaller {
     pub count: u64,
     /// Time of the last attempt, in Unix milliseconds.
     pub at: u64,
+}
+
+/// The request that has found a function asleep.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WakingRequest {
+    /// Time of its arrival, in Unix milliseconds.
+    pub at: u64,
+    text: Arc<str>,
+}
+
+impl WakingRequest {
+    /// Keeps the printable ASCII characters of a description, up to 255 of them.
+    pub fn new(at: u64, text: &str) -> Self {
+        let printable = text.chars().filter(|char| matches!(char, ' '..='~'));
+        let text: String = printable.take(u8::MAX.into()).collect();
+        Self {
+            at,
+            text: text.into(),
+        }
+    }
+
+    /// Returns the description, such as `GET /health (curl/8.5.0) from ingress/envoy`.
+    pub fn text(&self) -> &str {
+        &self.text
+    }
 }

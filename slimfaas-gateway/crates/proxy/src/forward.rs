@@ -4,6 +4,7 @@
 //! - [`tcp`] relays a connection that is not HTTP;
 //! - [`dispatch`] tries endpoints for both and for the fast path, after [`wake`];
 //! - [`held_caller`] ends the waits that would prevent a start;
+//! - [`waking_request`] records the cause of a wake for the history;
 //! - [`exchange`] sends a queued request or an event, whose response no client reads.
 
 pub(crate) mod dispatch;

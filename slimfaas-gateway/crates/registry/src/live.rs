@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use parking_lot::Mutex;
 use slimfaas_model::scaling::trigger::TriggerResult;
+use slimfaas_model::status::WakingRequest;
 use slimfaas_permits::FunctionPermits;
 use slimfaas_platform::clock::Tick;
 use tokio::sync::Notify;
@@ -27,7 +28,6 @@ use crate::start::StartTrace;
 use crate::stats::FunctionStats;
 use crate::usage::QueueCounts;
 use crate::waits::WaitTargets;
-use crate::wake::WakingRequest;
 use crate::wake_timer::WakeTimer;
 
 /// Time after a waking request in which others are part of the same wake, in milliseconds.

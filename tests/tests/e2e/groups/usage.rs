@@ -1,4 +1,4 @@
-//! What keeps a group awake: people and unfinished requests, but no monitor or idle connection.
+//! People and unfinished requests keep a group awake, but monitors and idle connections do not.
 
 use std::path::Path;
 use std::process::{Command, Stdio};

@@ -18,13 +18,13 @@ use slimfaas_kube_objects::pod_spec::traits::PROMETHEUS_PORT;
 use slimfaas_kube_objects::services::ServiceFacts;
 use slimfaas_model::access::visibility::{CallerSelector, DirectAccess, Trust};
 use slimfaas_model::function::WorkloadKind;
+use slimfaas_model::monitor::MonitorRules;
 use slimfaas_model::net::network::IpNetwork;
 use slimfaas_model::plan::{
     BoundService, FreezeConflict, FunctionPlan, Mesh, PlanInput, PodPorts, PodTraits,
     ServiceBinding, WorkloadLifecycle, WorkloadTraits,
 };
 use slimfaas_model::scaling::group::GroupId;
-use slimfaas_model::scaling::monitor::MonitorRules;
 use slimfaas_model::spec::FunctionSpec;
 
 use crate::limits::AgentLimit;

@@ -148,10 +148,6 @@ pub(super) fn preview(
                 .push((object, member));
             examine_api_use(inventory, object, findings);
             examine_webhooks(inventory, object, findings);
-            if may_have_outbound_work(member) {
-                let message = format!("has no Service: {OUTBOUND_WORK_ADVICE}");
-                findings.push(Finding::new(Severity::Note, object, message));
-            }
         } else if let Some(exclusion) = exclusion(inventory, object) {
             if !matches!(exclusion, Exclusion::OptsOut | Exclusion::Infrastructure) {
                 findings.push(Finding::warning(object, &exclusion));
@@ -163,7 +159,7 @@ pub(super) fn preview(
     }
 
     for (group, preview) in &mut previews {
-        preview.add_members(&members.remove(group).unwrap_or_default());
+        preview.add_members(&members.remove(group).unwrap_or_default(), findings);
         preview.suspends.sort();
         preview
             .sleeps
@@ -178,7 +174,7 @@ pub(super) fn preview(
 
 impl GroupPreview {
     /// Adds the members, each with its manifest, as the gateway's scaler would treat them.
-    fn add_members(&mut self, members: &[(&Value, &Arc<Function>)]) {
+    fn add_members(&mut self, members: &[(&Value, &Arc<Function>)], findings: &mut Vec<Finding>) {
         let functions: Vec<_> = members
             .iter()
             .map(|(_, member)| Arc::clone(member))
@@ -192,7 +188,11 @@ impl GroupPreview {
             self.add_waking_ports(member);
             match fate {
                 MemberFate::Stops { step } => {
-                    self.sleeps.push(SleepingMember::new(object, member, step))
+                    self.sleeps.push(SleepingMember::new(object, member, step));
+                    if may_have_outbound_work(member) {
+                        let message = format!("has no Service: {OUTBOUND_WORK_ADVICE}");
+                        findings.push(Finding::new(Severity::Note, object, message));
+                    }
                 }
                 MemberFate::StaysUp(reason) => {
                     let reason = match conflict_with_sleep(member) {

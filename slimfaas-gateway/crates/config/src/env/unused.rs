@@ -64,7 +64,7 @@ pub(super) const UNUSED: &[UnusedOptions] = &[
                 SlimFaas__RateLimiting__RetryAfterSeconds SlimFaas__RateLimiting__ExcludedPaths",
     },
     UnusedOptions {
-        why: "the limits of scraping are fixed: [limits](scaling.md#trigger-limits)",
+        why: "the limits of scraping have no options: [limits](scaling.md#trigger-limits)",
         names: "SlimFaas__MetricsScraping__MaxConcurrentTargets \
                 SlimFaas__MetricsScraping__MaxResponseBytes \
                 SlimFaas__MetricsScraping__MaxLineBytes \

@@ -18,8 +18,8 @@ use bytes::Bytes;
 use slimfaas_model::codec::{DecodeError, Reader, Writer};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::stats::Work;
+use slimfaas_model::status::WakingRequest;
 use slimfaas_platform::clock::Tick;
-use slimfaas_registry::wake::WakingRequest;
 
 const VERSION: u8 = 3;
 
@@ -331,7 +331,7 @@ mod tests {
     fn rejects_malformed_digests() {
         let empty = changes(Vec::new()).encode();
         check(&[], "ends too early");
-        check(&[3], "unknown version");
+        check(&[VERSION + 1], "unknown version");
         check(&empty[..5], "ends too early");
         check(&[&empty[..], &[0]].concat(), "trailing bytes");
 

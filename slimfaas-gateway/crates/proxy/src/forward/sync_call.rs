@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use http::{HeaderMap, HeaderName, HeaderValue, Response, header, request};
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::scaling::monitor::SCRAPE_HEADER;
+use slimfaas_model::monitor::SCRAPE_HEADER;
 use slimfaas_model::spec::UpstreamProtocol;
 use slimfaas_platform::clock::Tick;
 use slimfaas_registry::start::ColdStart;

@@ -2,9 +2,9 @@
 
 use http::Method;
 use slimfaas_model::access::caller::Caller;
+use slimfaas_model::status::WakingRequest;
 use slimfaas_platform::clock;
 use slimfaas_registry::view::Function;
-use slimfaas_registry::wake::WakingRequest;
 
 use super::wake::{check_not_stopped, is_up};
 use crate::context::connection::Connection;

@@ -2,8 +2,8 @@
 
 use http::{HeaderValue, Method, Response, StatusCode, header};
 use slimfaas_model::access::path::RequestPath;
+use slimfaas_model::monitor::MonitorMatch;
 use slimfaas_model::scaling::freeze::MayFreeze;
-use slimfaas_model::scaling::monitor::MonitorMatch;
 use slimfaas_model::spec::WebSpec;
 use slimfaas_registry::view::Function;
 

@@ -555,7 +555,7 @@ record! {
     /// The value in the socket storage of counted pods, and in the map of handshakes. Accepted
     /// sockets inherit it from their listener.
     #[derive(Debug)]
-    pub struct CountedSocket: 88 bytes {
+    pub struct CountedSocket: 80 bytes {
         /// The pod; for a connection also its caller and kind.
         0 => origin: ConnectionOrigin,
         /// Address of the caller.
@@ -567,13 +567,13 @@ record! {
         /// Progress of the current request.
         40 => exchange: HttpExchange,
         /// [`SampledRequest::began_at`] of that request; zero if it was not sampled.
-        64 => sampled_at: u64,
+        56 => sampled_at: u64,
         /// Time in jiffies until which no request is sampled, because the caller's slots were taken.
-        72 => samples_paused_until: u64,
+        64 => samples_paused_until: u64,
         /// [`RequestSlot::number`] of the sample.
-        80 => slot: u32,
+        72 => slot: u32,
         /// Sequence number of the next byte of the response, which exposes retransmissions.
-        84 => next_sent: u32,
+        76 => next_sent: u32,
     }
 }
 

@@ -11,12 +11,12 @@ use crate::record::{flags, record, word};
 pub const WINDOW_BYTES: usize = 64;
 /// Maximum number of digits in a `Content-Length`.
 const DIGITS_MAX: usize = 15;
+/// Maximum number of digits in the size of a chunk.
+const CHUNK_DIGITS_MAX: usize = 8;
 
 const CONTENT_LENGTH: &[u8] = b"content-length:";
 const CHUNKED: &[u8] = b"transfer-encoding: chunked\r";
-/// The end of a chunked body without trailers, after the line break of what precedes it.
-const LAST_CHUNK: u64 = u64::from_be_bytes(*b"\0\r\n0\r\n\r\n");
-const LINE_BREAK: u64 = u16::from_be_bytes(*b"\r\n") as u64;
+const LINE_BREAK_BYTES: u64 = 2;
 /// The start of a TLS handshake record (RFC 8446, section 5.1).
 const TLS_HANDSHAKE: &[u8] = &[0x16, 0x03];
 const HTTP2_PREFACE: &[u8] = b"PRI * HT";
@@ -51,18 +51,20 @@ impl ExchangePhase {
     pub const SILENT: Self = Self(0);
     /// The client awaits a response.
     pub const REQUESTED: Self = Self(1);
-    /// The server is sending the fields of a response.
+    /// The server is sending the header or trailer fields of a response.
     pub const FIELDS: Self = Self(2);
     /// The server is sending a body of a known length.
     pub const SIZED_BODY: Self = Self(3);
-    /// The server is sending a chunked body.
-    pub const CHUNKED_BODY: Self = Self(4);
+    /// The server is sending the line that begins a chunk.
+    pub const CHUNK_SIZE: Self = Self(4);
+    /// The server is sending the data of a chunk, and its line break.
+    pub const CHUNK_DATA: Self = Self(5);
     /// The response is complete.
-    pub const ANSWERED: Self = Self(5);
+    pub const ANSWERED: Self = Self(6);
     /// The data has no known end.
-    pub const STREAM: Self = Self(6);
+    pub const STREAM: Self = Self(7);
     /// An ingress controller speaks TLS or HTTP/2, which hide the bounds of requests.
-    pub const OPAQUE: Self = Self(7);
+    pub const OPAQUE: Self = Self(8);
 }
 
 flags! {
@@ -71,14 +73,17 @@ flags! {
 }
 
 impl ResponseFlags {
-    /// The request's method or the status rules out a body.
+    /// The response ends with the current fields.
     const NO_BODY: Self = Self(1);
     /// The status is 1xx, so another response follows.
     const INTERIM: Self = Self(1 << 1);
     const CHUNKED: Self = Self(1 << 2);
+    /// The length of the body or of the chunk is complete.
     const SIZED: Self = Self(1 << 3);
     /// The next byte continues a line.
     const MID_LINE: Self = Self(1 << 4);
+    /// The current line is the empty one after the fields.
+    const LAST_LINE: Self = Self(1 << 5);
 }
 
 /// The meaning of data from a client.
@@ -95,15 +100,13 @@ pub enum ClientData {
 record! {
     /// The progress of a request and its response.
     #[derive(Debug)]
-    pub struct HttpExchange: 24 bytes {
+    pub struct HttpExchange: 16 bytes {
         /// The state.
         0 => phase: ExchangePhase,
         /// Properties of the response so far.
         4 => flags: ResponseFlags,
-        /// Bytes that are left of a body of a known length.
+        /// Bytes that are left of the body or of the chunk.
         8 => remaining: u64,
-        /// The latest bytes of a chunked body, the last one lowest.
-        16 => tail: u64,
     }
 }
 
@@ -136,6 +139,7 @@ impl HttpExchange {
                 return ClientData::Use;
             }
             ExchangePhase::SILENT | ExchangePhase::ANSWERED => {}
+            ExchangePhase::REQUESTED => return ClientData::Continuation,
             // The end of the last response was missed.
             _ if is_safe => {}
             _ => return ClientData::Continuation,
@@ -154,10 +158,10 @@ impl HttpExchange {
         }
     }
 
-    /// Follows the first of `len` new bytes of the server: a line of a head, or all bytes of a body.
-    /// Returns their number. `read` returns the bytes from an offset below `len`.
+    /// Follows the first of `len` new bytes of the server: a line, a chunk or a body.
+    /// Returns their number. `read` returns the first bytes.
     #[inline(always)]
-    pub fn send(&mut self, len: u32, read: impl Fn(u32) -> ResponseWindow) -> u32 {
+    pub fn send(&mut self, len: u32, read: impl FnOnce() -> ResponseWindow) -> u32 {
         // The request was pipelined or missed, or the server speaks first.
         if matches!(self.phase, ExchangePhase::SILENT | ExchangePhase::ANSWERED) {
             self.phase = ExchangePhase::REQUESTED;
@@ -165,33 +169,32 @@ impl HttpExchange {
         }
 
         match self.phase {
-            ExchangePhase::REQUESTED | ExchangePhase::FIELDS => {
-                return self.send_head(&read(0)).min(len);
+            ExchangePhase::REQUESTED | ExchangePhase::FIELDS | ExchangePhase::CHUNK_SIZE => {
+                self.send_line(&read()).min(len)
             }
-            ExchangePhase::SIZED_BODY => self.send_sized(len),
-            ExchangePhase::CHUNKED_BODY => {
-                let tail_len = len.min(8);
-                let [tail, ..] = read(len - tail_len);
-                self.send_chunked(tail, tail_len);
-            }
-            _ => {}
+            ExchangePhase::SIZED_BODY | ExchangePhase::CHUNK_DATA => self.send_data(len),
+            _ => len,
         }
-        len
     }
 
-    /// Follows a head up to the end of a line, or else of the window. Returns the number of bytes.
+    /// Follows a line up to its end, or else to that of the window. Returns the number of bytes.
     #[inline(always)]
-    fn send_head(&mut self, window: &ResponseWindow) -> u32 {
-        if self.phase == ExchangePhase::REQUESTED {
-            self.send_status(window);
-        } else if !self.flags.has(ResponseFlags::MID_LINE) {
-            self.send_field(window);
+    fn send_line(&mut self, window: &ResponseWindow) -> u32 {
+        match self.phase {
+            ExchangePhase::REQUESTED => self.send_status(window),
+            ExchangePhase::FIELDS if !self.flags.has(ResponseFlags::MID_LINE) => {
+                self.send_field(window)
+            }
+            ExchangePhase::CHUNK_SIZE if !self.flags.has(ResponseFlags::SIZED) => {
+                self.send_chunk_size(window)
+            }
+            _ => {}
         }
 
         let mut at = 0;
         for word in window {
             if let Some(index) = find_line_feed(*word) {
-                self.flags = self.flags.without(ResponseFlags::MID_LINE);
+                self.end_line();
                 return at + index + 1;
             }
             at += 8;
@@ -219,14 +222,8 @@ impl HttpExchange {
 
     #[inline(always)]
     fn send_field(&mut self, line: &ResponseWindow) {
-        let is_empty = starts_with(line[0], b"\r\n");
-        if self.flags.has(ResponseFlags::INTERIM) {
-            if is_empty {
-                self.phase = ExchangePhase::REQUESTED;
-                self.flags = self.flags.without(ResponseFlags::INTERIM);
-            }
-        } else if is_empty {
-            self.begin_body();
+        if starts_with(line[0], b"\r") {
+            self.flags = self.flags.with(ResponseFlags::LAST_LINE);
         } else if is_field(line, CHUNKED) {
             self.flags = self.flags.with(ResponseFlags::CHUNKED);
         } else if is_field(line, CONTENT_LENGTH)
@@ -237,43 +234,88 @@ impl HttpExchange {
         }
     }
 
+    /// Adds digits to the size of a chunk, which may continue in the next packet.
     #[inline(always)]
-    fn begin_body(&mut self) {
-        self.phase = if self.flags.has(ResponseFlags::NO_BODY) {
-            ExchangePhase::ANSWERED
-        } else if self.flags.has(ResponseFlags::CHUNKED) {
-            self.tail = LINE_BREAK;
-            ExchangePhase::CHUNKED_BODY
-        } else if !self.flags.has(ResponseFlags::SIZED) {
-            ExchangePhase::STREAM
-        } else if self.remaining > 0 {
-            ExchangePhase::SIZED_BODY
-        } else {
-            ExchangePhase::ANSWERED
-        };
+    fn send_chunk_size(&mut self, line: &ResponseWindow) {
+        for at in 0..=CHUNK_DIGITS_MAX {
+            let byte = byte_at(line, at);
+            if byte < b'0' || byte == b';' {
+                if byte != 0 {
+                    self.flags = self.flags.with(ResponseFlags::SIZED);
+                }
+                return;
+            }
+            // Letters have bit 6, and their low bits count from 1.
+            let digit = (byte & 0x0F) + 9 * (byte >> 6);
+            self.remaining = self.remaining << 4 | u64::from(digit);
+        }
+        self.phase = ExchangePhase::STREAM;
     }
 
     #[inline(always)]
-    fn send_sized(&mut self, len: u32) {
-        match self.remaining.checked_sub(len.into()) {
-            Some(0) => self.phase = ExchangePhase::ANSWERED,
-            Some(remaining) => self.remaining = remaining,
-            None => self.phase = ExchangePhase::STREAM,
+    fn end_line(&mut self) {
+        self.flags = self.flags.without(ResponseFlags::MID_LINE);
+
+        match self.phase {
+            ExchangePhase::FIELDS if self.flags.has(ResponseFlags::LAST_LINE) => self.end_fields(),
+            ExchangePhase::CHUNK_SIZE if self.remaining == 0 => {
+                self.phase = ExchangePhase::FIELDS;
+                self.flags = ResponseFlags::NO_BODY;
+            }
+            ExchangePhase::CHUNK_SIZE => {
+                self.phase = ExchangePhase::CHUNK_DATA;
+                self.remaining = self.remaining.saturating_add(LINE_BREAK_BYTES);
+            }
+            _ => {}
         }
     }
 
-    /// Follows the last 1 to 8 bytes of a packet. A chunk whose last line is `0` and CRLF looks like
-    /// the end of the body, until more data makes the connection a stream.
     #[inline(always)]
-    fn send_chunked(&mut self, bytes: u64, len: u32) {
-        let bits = len * 8;
-        let earlier = self.tail.unbounded_shl(bits);
-        self.tail = earlier | bytes.swap_bytes().wrapping_shr(u64::BITS - bits);
-
-        if self.tail << 8 == LAST_CHUNK << 8 {
+    fn end_fields(&mut self) {
+        if self.flags.has(ResponseFlags::INTERIM) {
+            self.phase = ExchangePhase::REQUESTED;
+            self.flags.0 &= ResponseFlags::NO_BODY.0;
+        } else if self.flags.has(ResponseFlags::NO_BODY) {
+            self.phase = ExchangePhase::ANSWERED;
+        } else if self.flags.has(ResponseFlags::CHUNKED) {
+            self.begin_chunk();
+        } else if !self.flags.has(ResponseFlags::SIZED) {
+            self.phase = ExchangePhase::STREAM;
+        } else if self.remaining > 0 {
+            self.phase = ExchangePhase::SIZED_BODY;
+        } else {
             self.phase = ExchangePhase::ANSWERED;
         }
     }
+
+    #[inline(always)]
+    fn begin_chunk(&mut self) {
+        *self = Self {
+            phase: ExchangePhase::CHUNK_SIZE,
+            ..Self::default()
+        };
+    }
+
+    /// Skips up to `len` bytes of a body or a chunk, and returns their number.
+    #[inline(always)]
+    fn send_data(&mut self, len: u32) -> u32 {
+        let skipped = self.remaining.min(len.into());
+        self.remaining -= skipped;
+
+        match (self.phase, self.remaining) {
+            (ExchangePhase::CHUNK_DATA, 0) => self.begin_chunk(),
+            (_, 0) => self.phase = ExchangePhase::ANSWERED,
+            _ => {}
+        }
+        skipped as u32
+    }
+}
+
+#[inline(always)]
+fn byte_at(window: &ResponseWindow, at: usize) -> u8 {
+    window
+        .get(at / 8)
+        .map_or(0, |word| (word >> (at % 8 * 8)) as u8)
 }
 
 /// Compares the first bytes of a little-endian word with a constant of 1 to 8 bytes.
@@ -320,7 +362,7 @@ fn find_line_feed(word: u64) -> Option<u32> {
 fn parse_length(line: &ResponseWindow) -> Option<u64> {
     let mut length = 0;
     for at in CONTENT_LENGTH.len()..CONTENT_LENGTH.len() + " \r".len() + DIGITS_MAX {
-        match (line.get(at / 8)? >> (at % 8 * 8)) as u8 {
+        match byte_at(line, at) {
             b' ' if at == CONTENT_LENGTH.len() => {}
             b'\r' => return Some(length),
             digit @ b'0'..=b'9' => length = length * 10 + u64::from(digit - b'0'),

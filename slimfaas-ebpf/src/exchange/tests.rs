@@ -23,7 +23,7 @@ fn follow(exchange: &mut HttpExchange, packet: &str) {
     } else {
         let mut bytes = packet.as_bytes();
         while !bytes.is_empty() {
-            let followed = exchange.send(bytes.len() as u32, |at| window(&bytes[at as usize..]));
+            let followed = exchange.send(bytes.len() as u32, || window(bytes));
             bytes = &bytes[followed as usize..];
         }
     }
@@ -59,6 +59,13 @@ fn a_connection_is_idle_after_the_last_byte_of_a_response() {
         &["> HEAD / HTTP/1.1\r\n\r\n", sized],
         &[GET, CHUNKED_HEAD, "0\r\n\r\n"],
         &[GET, CHUNKED_HEAD, "2\r\n0\n\r\n", "0\r\n", "\r\n"],
+        &[
+            GET,
+            CHUNKED_HEAD,
+            "3;a=b\r\n0\r\n\r\n",
+            "0\r\nDigest: 1\r\n",
+            "\r\n",
+        ],
         &["> POST / HTTP/1.1\r\n\r\n", interim, "> body", EMPTY],
         &[GET, &format!("{interim}{EMPTY}")],
         &["the end of a response whose start was missed", GET, EMPTY],
@@ -98,6 +105,17 @@ fn the_rest_of_an_answered_request_awaits_no_response() {
 }
 
 #[test]
+fn a_body_is_not_taken_for_the_request_of_a_monitor() {
+    let mut exchange = HttpExchange::default();
+    follow(&mut exchange, "> POST / HTTP/1.1\r\n\r\n");
+
+    assert_eq!(
+        exchange.receive(to_word(b"GET /he"), || false),
+        ClientData::Continuation
+    );
+}
+
+#[test]
 fn only_the_time_of_data_counts_for_tls_and_http2_of_an_ingress_controller() {
     for (start, is_ingress, expected) in [
         (TLS_HANDSHAKE, true, ConnectionUse::IDLE),
@@ -127,7 +145,7 @@ fn response(body: &str, is_chunked: bool) -> String {
 proptest! {
     #[test]
     fn no_division_into_packets_ends_a_response_early(
-        body in "[a0\n]{1,300}",
+        body in "[a0\r\n]{1,300}",
         is_chunked: bool,
         sizes in prop::collection::vec(1_usize..90, 1..20),
     ) {

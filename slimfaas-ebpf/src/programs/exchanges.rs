@@ -24,10 +24,10 @@ use super::{connections, guard, maps, samples};
 
 const PASS: i32 = 1;
 const IPPROTO_TCP: u32 = 6;
-/// Lines of a response head that one call of [`follow_response`] reads.
-const LINES_PER_CALL: u32 = 8;
-/// Maximum number of those calls for one packet, which is enough for a head of 12 KiB.
-const CALLS_MAX: u32 = 32;
+/// Lines or chunks that one call of [`follow_response`] follows.
+const STEPS_PER_CALL: u32 = 8;
+/// Maximum number of those calls for one packet, which is enough for 500 chunks.
+const CALLS_MAX: u32 = 128;
 
 #[cgroup_skb(ingress)]
 pub(crate) fn track_requests(context: SkBuffContext) -> i32 {
@@ -189,10 +189,10 @@ extern "C" fn follow_response(packet: *mut __sk_buff, len: u32) -> u32 {
     };
 
     let mut left = len;
-    for _ in 0..LINES_PER_CALL {
+    for _ in 0..STEPS_PER_CALL {
         left -= state
             .exchange
-            .send(left, |at| load_last::<_, WINDOW_BYTES>(packet, left - at));
+            .send(left, || load_last::<_, WINDOW_BYTES>(packet, left));
         if left == 0 {
             break;
         }

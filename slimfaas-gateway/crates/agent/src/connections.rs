@@ -274,6 +274,7 @@ impl PodCallers {
 
         let caller_names = users
             .iter()
+            .filter(|user| open == 0 || user.busy > 0)
             .filter(|user| !user.used_at.is_zero() && user.used_at + RECENT >= used_at)
             .map(|user| user.name());
         let member_names = self

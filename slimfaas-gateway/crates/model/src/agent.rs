@@ -54,7 +54,7 @@ pub struct PodConnections {
     pub version: u64,
     /// Milliseconds since that last change.
     pub idle_ms: u64,
-    /// The latest callers as `namespace/workload`, those with open connections first.
+    /// The callers of [`Self::open`] as `namespace/workload`, or else the latest ones.
     pub callers: Vec<String>,
     /// Names of the other members of the pod's group that are connected, or were in the last
     /// minute. Their connections are part of no other field but `passive`.

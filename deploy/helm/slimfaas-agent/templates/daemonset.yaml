@@ -71,7 +71,7 @@ spec:
             {{- end }}
           readinessProbe:
             httpGet: {path: /ready, port: status}
-            periodSeconds: 2
+            periodSeconds: 5
           # On a busy node, the kernel's verification of the eBPF programs can outlast the liveness probe.
           startupProbe:
             httpGet: {path: /health, port: status}

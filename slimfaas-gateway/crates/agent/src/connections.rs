@@ -264,7 +264,7 @@ impl PodCallers {
         total: Connections,
         now: Duration,
     ) -> PodConnections {
-        let users = self.ranked(cgroup, CallerRelation::User);
+        let mut users = self.ranked(cgroup, CallerRelation::User);
         let open = users
             .iter()
             .map(|user| user.busy)
@@ -272,11 +272,12 @@ impl PodCallers {
         let unused = open_count(total.direct).saturating_sub(open);
         let used_at = users.first().map_or(Duration::ZERO, |user| user.used_at);
 
-        let caller_names = users
-            .iter()
-            .filter(|user| open == 0 || user.busy > 0)
-            .filter(|user| !user.used_at.is_zero() && user.used_at + RECENT >= used_at)
-            .map(|user| user.name());
+        if open > 0 {
+            users.retain(|user| user.busy > 0);
+        } else {
+            users.retain(|user| !user.used_at.is_zero() && user.used_at + RECENT >= used_at);
+        }
+        let caller_names = users.into_iter().map(CountedCaller::name);
         let member_names = self
             .ranked(cgroup, CallerRelation::Member)
             .into_iter()

@@ -900,9 +900,14 @@ impl Agent {
         let sample = self
             .sampler
             .sample(&mut self.kernel, &self.observed, &self.enforced);
-        // An outdated sample could hide a caller.
-        let connections =
-            sample.inspect_err(|_| self.gateways.publish_traffic(NodeTraffic::default()))?;
+        let connections = match sample {
+            Ok(connections) => connections,
+            Err(error) => {
+                // An outdated sample could hide a caller.
+                self.gateways.publish_traffic(NodeTraffic::default());
+                return Err(error);
+            }
+        };
 
         self.gateways.publish_traffic(NodeTraffic {
             connections,

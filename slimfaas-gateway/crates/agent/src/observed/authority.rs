@@ -579,7 +579,7 @@ impl AuthorityCache {
         limited
     }
 
-    /// Returns whether an installation says that it serves a namespace, which grants nothing.
+    /// Returns whether an installation says that it serves a namespace. Any tenant can say that.
     pub(crate) fn is_declared(&self, name: &str) -> bool {
         let accounts = self.installations.values();
         let mut declarations = accounts.filter_map(|account| account.declared.as_ref());

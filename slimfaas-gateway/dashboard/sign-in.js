@@ -4,9 +4,6 @@ import { make } from "./dom.js";
 import { hasToken, signIn } from "./request.js";
 
 const COMMAND = "kubectl get secret slimfaas-admin \\\n  -o jsonpath={.data.token} | base64 -d";
-const CREATE =
-	"kubectl create secret generic slimfaas-admin \\\n" +
-	"  --from-literal=token=$(openssl rand -hex 32)";
 
 function onsubmit(event) {
 	event.preventDefault();
@@ -43,7 +40,5 @@ export function signInForm() {
 		),
 		make("p", "On Kubernetes, the administrators' token is in a Secret:"),
 		make("pre", { tabindex: 0 }, COMMAND),
-		make("p", "If there is no such Secret, create it:"),
-		make("pre", { tabindex: 0 }, CREATE),
 	);
 }

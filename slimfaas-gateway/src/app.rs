@@ -248,7 +248,7 @@ impl Foundation {
         );
 
         Ok(Self {
-            tokens: RoleTokens::load(&config),
+            tokens: RoleTokens::load(&config, source.admin_token.clone()),
             readiness: Readiness::default(),
             config,
             source,

@@ -9,7 +9,7 @@ use slimfaas_admin::create_token_file;
 use slimfaas_config::url_template::UrlError;
 use slimfaas_config::{Config, CorsOrigins, fixed_functions};
 use slimfaas_coordination::PeerDiscovery;
-use slimfaas_kubernetes::{ConnectError, KubeOptions, KubeOrchestrator};
+use slimfaas_kubernetes::{ConnectError, GatewaySecret, KubeOptions, KubeOrchestrator};
 use slimfaas_local::manifest::Manifest;
 use slimfaas_local::{
     DASHBOARD_TOKEN, LocalOptions, LocalOrchestrator, ManifestReload, Output, StateDirectory,
@@ -46,6 +46,8 @@ pub struct FunctionSource {
     pub(crate) peers: Option<PeerDiscovery>,
     /// Takes the store that this gateway leads; `None` if the orchestrator keeps no record of it.
     pub(crate) store_record: Option<watch::Sender<Option<StoreRecord>>>,
+    /// The admin token, if the orchestrator keeps it instead of a file.
+    pub(crate) admin_token: Option<watch::Receiver<Arc<String>>>,
     /// Time from SIGTERM to SIGKILL, if known.
     pub(crate) grace_period: Option<Duration>,
     /// Runs until the signal, then stops what the orchestrator started. The process is not ready
@@ -169,6 +171,7 @@ fn local_source(
         dependency_changes: Some(orchestrator.dependency_changes()),
         peers: None,
         store_record: None,
+        admin_token: None,
         grace_period: None,
         worker: Box::new(move |_readiness, end| Box::pin(run_local(node, running, end))),
         orchestrator: Arc::<LocalOrchestrator>::clone(orchestrator),
@@ -238,6 +241,7 @@ pub fn fixed(text: &str, config: &Config) -> Result<(FunctionSource, Vec<Problem
         dependency_changes: None,
         peers: fixed_peers(config, &nodes),
         store_record: None,
+        admin_token: None,
         grace_period: None,
         worker: Box::new(|_readiness, end| Box::pin(resolve_peers(nodes, end))),
     };
@@ -329,6 +333,7 @@ pub async fn kubernetes(config: &mut Config) -> Result<FunctionSource, Kubernete
         dependency_changes: Some(orchestrator.dependency_changes()),
         peers: Some(kubernetes_peers(&orchestrator, config)),
         store_record: Some(orchestrator.led_store()),
+        admin_token: kubernetes_admin_token(&orchestrator, config),
         grace_period,
         worker: kubernetes_worker(Arc::clone(&orchestrator)),
         orchestrator,
@@ -368,7 +373,11 @@ async fn apply_pod_spec(orchestrator: &KubeOrchestrator, config: &mut Config) ->
 fn kubernetes_peers(orchestrator: &KubeOrchestrator, config: &Config) -> PeerDiscovery {
     let keys = match &config.peer.key_file {
         Some(file) => KeySource::File(file.clone()),
-        None => KeySource::Shared(orchestrator.share_peer_keys(key::generate(), Keys::parse)),
+        None => KeySource::Shared(orchestrator.share_secret(
+            GatewaySecret::PeerKey,
+            key::generate,
+            Keys::parse,
+        )),
     };
 
     PeerDiscovery {
@@ -381,6 +390,16 @@ fn kubernetes_peers(orchestrator: &KubeOrchestrator, config: &Config) -> PeerDis
         lists_only_running: true,
         shares_registry: false,
     }
+}
+
+fn kubernetes_admin_token(
+    orchestrator: &KubeOrchestrator,
+    config: &Config,
+) -> Option<watch::Receiver<Arc<String>>> {
+    if config.admin_token_file.is_some() {
+        return None;
+    }
+    Some(orchestrator.share_secret(GatewaySecret::AdminToken, key::generate, str::parse))
 }
 
 fn kubernetes_worker(orchestrator: Arc<KubeOrchestrator>) -> OrchestratorWorker {

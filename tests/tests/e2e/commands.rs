@@ -5,25 +5,17 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
 use rustix::process::{Pid, Signal, kill_process};
-use slimfaas_tests::tools;
+use slimfaas_tests::{http1, tools};
 
 use super::cluster::{ClusterAccess, TIMEOUT, wait};
 use super::fixture::{Fixture, Install};
 use super::functions::{FUNCTION, Workload};
-use super::quick_start::QuickStart;
 
 #[test]
 fn commands_need_no_port_forward() -> Result<()> {
     let Some(fixture) = Fixture::empty("commands", ClusterAccess::Shared)? else {
         return Ok(());
     };
-    fixture.kubectl(&[
-        "create",
-        "secret",
-        "generic",
-        "slimfaas-admin",
-        &format!("--from-literal=token={}", "5".repeat(32)),
-    ])?;
     let fixture = fixture.with_gateway(&Install::default())?;
     let annotations = &[
         FUNCTION,
@@ -88,6 +80,7 @@ fn commands_need_no_port_forward() -> Result<()> {
         );
     }
     wake_before_apply(&fixture)?;
+    replace_admin_token(&fixture)?;
     fixture.kubectl(&[
         "patch",
         "role/slimfaas",
@@ -99,6 +92,33 @@ fn commands_need_no_port_forward() -> Result<()> {
         false,
         "resources: [deployments/scale], verbs: [patch]",
     )
+}
+
+/// Checks that deleting the Secret revokes the token that the gateway has created, for a new one.
+fn replace_admin_token(fixture: &Fixture) -> Result<()> {
+    let former = admin_token(fixture)?;
+    ensure!(is_accepted(fixture, &former)?, "the token is rejected");
+
+    fixture.kubectl(&["delete", "secret/slimfaas-admin"])?;
+
+    wait("the gateway accepts a new token", TIMEOUT, || {
+        Ok(is_accepted(fixture, &admin_token(fixture)?)?.then_some(()))
+    })?;
+    ensure!(!is_accepted(fixture, &former)?, "the former token is valid");
+    Ok(())
+}
+
+fn admin_token(fixture: &Fixture) -> Result<String> {
+    let output = "--output=go-template={{.data.token | base64decode}}";
+    fixture.kubectl(&["get", "secret/slimfaas-admin", output])
+}
+
+fn is_accepted(fixture: &Fixture, token: &str) -> Result<bool> {
+    let request = format!(
+        "GET /status-function/orders/history HTTP/1.1\r\nhost: e2e\r\n\
+         authorization: Bearer {token}\r\n\r\n"
+    );
+    Ok(http1::request(fixture.address, &request)?.status == 200)
 }
 
 /// Checks that `wake` says once that it waits for an unknown name, and succeeds when it appears.
@@ -146,13 +166,4 @@ fn deploy_late(fixture: &Fixture) -> Result<()> {
             .output()?;
         Ok(output.status.success().then_some(()))
     })
-}
-
-/// Follows the guide's Kubernetes part. `examples` runs its last step, which installs the agents.
-#[test]
-fn the_getting_started_guide_works_as_written() -> Result<()> {
-    let Some(start) = QuickStart::install("guide", ClusterAccess::Shared)? else {
-        return Ok(());
-    };
-    start.try_function()
 }

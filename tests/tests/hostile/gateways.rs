@@ -131,7 +131,9 @@ fn gateways_that_start_together_share_one_key_and_one_store() -> Result<()> {
         wait_voters(gateway, 3)?;
         wait_stored(gateway)?;
     }
-    assert_eq!(cluster.api.secrets().len(), 1);
+    let mut secrets = cluster.api.secrets();
+    secrets.retain(|secret| secret["metadata"]["name"] == "slimfaas-peer");
+    assert_eq!(secrets.len(), 1);
     Ok(())
 }
 

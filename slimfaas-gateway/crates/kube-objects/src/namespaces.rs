@@ -8,7 +8,29 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use slimfaas_config::annotations::GROUP;
 use slimfaas_config::namespace_label::NamespaceLabel;
+
+/// The key and the value of the chart's default `namespaceLabel`.
+const SERVED_BY: &str = "slimfaas.io/served-by";
+const DEFAULT_INSTALLATION: &str = "default";
+
+/// Returns the labels by which a Namespace joins installations.
+///
+/// The annotation `SlimFaas/Group` implies `slimfaas.io/served-by=default`, unless that label has
+/// another value. The chart's ValidatingAdmissionPolicy has the same rule.
+pub fn effective_labels(namespace: &ObjectMeta) -> BTreeMap<String, String> {
+    let mut labels = namespace.labels.clone().unwrap_or_default();
+
+    let annotations = namespace.annotations.as_ref();
+    if annotations.is_some_and(|annotations| annotations.contains_key(GROUP)) {
+        labels
+            .entry(SERVED_BY.to_owned())
+            .or_insert_with(|| DEFAULT_INSTALLATION.to_owned());
+    }
+    labels
+}
 
 /// The objects that one watch covers.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -47,7 +69,7 @@ impl NamespaceSelection {
         }
     }
 
-    /// Returns whether the namespace with this name and these labels is served.
+    /// Returns whether the namespace with this name and these [`effective_labels`] is served.
     pub fn includes(&self, name: &str, labels: &BTreeMap<String, String>) -> bool {
         let has_label = self.label.as_ref().is_some_and(|own| own.is_among(labels));
         has_label || self.names.contains(name)
@@ -65,5 +87,34 @@ impl NamespaceSelection {
         }
         let names = self.names.iter().cloned();
         names.map(WatchScope::Namespace).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Expects the installation that a Namespace with these annotations and labels joins.
+    #[track_caller]
+    fn check(annotations: &[(&str, &str)], labels: &[(&str, &str)], expected: Option<&str>) {
+        let owned = |&(key, value): &(&str, &str)| (key.to_owned(), value.to_owned());
+        let namespace = ObjectMeta {
+            annotations: Some(annotations.iter().map(owned).collect()),
+            labels: Some(labels.iter().map(owned).collect()),
+            ..ObjectMeta::default()
+        };
+
+        let found = effective_labels(&namespace);
+
+        assert_eq!(found.get(SERVED_BY).map(String::as_str), expected);
+    }
+
+    #[test]
+    fn a_group_joins_the_default_installation_unless_it_names_another() {
+        check(&[], &[], None);
+        check(&[("SlimFaas/Paused", "Up")], &[("team", "a")], None);
+        check(&[(GROUP, "shop")], &[("team", "a")], Some("default"));
+        check(&[(GROUP, "shop")], &[(SERVED_BY, "other")], Some("other"));
+        check(&[], &[(SERVED_BY, "default")], Some("default"));
     }
 }

@@ -42,6 +42,7 @@ mod write_queue;
 pub use slimfaas_kube_objects::client::ConnectError;
 
 pub use self::gateways::own_pod::OwnPod;
+pub use self::gateways::secrets::GatewaySecret;
 pub use self::gateways::store_record::is_store_annotation;
 pub use self::jobs::object::RUN_ID;
 pub use self::sleep::restore;

@@ -32,7 +32,7 @@ use crate::events;
 use crate::events::{EventQueue, EventSender};
 use crate::gateways::own_pod;
 use crate::gateways::own_pod::OwnPod;
-use crate::gateways::peer_key::SharedKey;
+use crate::gateways::secrets::{GatewaySecret, SharedSecret};
 use crate::index::Index;
 use crate::index::gateways::PlanEnvironment;
 use crate::jobs::KubeJobs;
@@ -109,7 +109,7 @@ pub struct KubeOrchestrator {
 
     // The worker takes these when it starts their tasks.
     pub(crate) event_queue: Mutex<Option<EventQueue>>,
-    pub(crate) shared_key: Mutex<Option<SharedKey>>,
+    pub(crate) shared_secrets: Mutex<Vec<SharedSecret>>,
 
     // The methods that subscribe to these channels describe them.
     pub(crate) dependency_generation: watch::Sender<u64>,
@@ -163,7 +163,7 @@ impl KubeOrchestrator {
 
             // The worker takes these when it starts their tasks.
             event_queue: Mutex::new(Some(event_queue)),
-            shared_key: Mutex::default(),
+            shared_secrets: Mutex::default(),
 
             // Channels that publish the state of the cluster.
             dependency_generation: watch::Sender::new(0),
@@ -214,20 +214,22 @@ impl KubeOrchestrator {
         self.desired.subscribe()
     }
 
-    /// Lets the gateways share the keys of their peer port in a Secret, which gets `new_key` if it
-    /// does not exist. The keys have their default until the API server has responded. Call this
-    /// before [`Self::run`].
-    pub fn share_peer_keys<K, E>(
+    /// Subscribes to the value of a Secret, which gets the text of `generate` if it does not exist.
+    /// The value has its default until the API server has responded. Call this before
+    /// [`Self::run`].
+    pub fn share_secret<V, E>(
         &self,
-        new_key: String,
-        parse: fn(&str) -> Result<K, E>,
-    ) -> watch::Receiver<Arc<K>>
+        secret: GatewaySecret,
+        generate: fn() -> String,
+        parse: fn(&str) -> Result<V, E>,
+    ) -> watch::Receiver<Arc<V>>
     where
-        K: Default + PartialEq + Send + Sync + 'static,
+        V: Default + PartialEq + Send + Sync + 'static,
         E: Error + Send + Sync + 'static,
     {
         let (sender, receiver) = watch::channel(Arc::default());
-        *self.shared_key.lock() = Some(SharedKey::new(new_key, parse, sender));
+        let shared = SharedSecret::new(secret, generate, parse, sender);
+        self.shared_secrets.lock().push(shared);
         receiver
     }
 

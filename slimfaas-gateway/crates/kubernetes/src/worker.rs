@@ -296,10 +296,10 @@ impl KubeWorker {
         self.tasks
             .spawn(Arc::clone(kube).watch_jobs(self.end.clone()));
 
-        if let Some(shared_key) = kube.shared_key.lock().take() {
+        for shared in kube.shared_secrets.lock().drain(..) {
             let client = kube.clients.coordination.clone();
             let secrets = Api::namespaced(client, &kube.options.namespace);
-            let task = shared_key.run(secrets, kube.permissions.clone(), self.end.clone());
+            let task = shared.run(secrets, kube.permissions.clone(), self.end.clone());
             self.tasks.spawn(task);
         }
     }

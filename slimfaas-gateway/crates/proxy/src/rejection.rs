@@ -14,8 +14,8 @@ use crate::budget::body::Revoked;
 const TOKEN_REQUIRED: &str = "this needs a valid token, as Authorization: Bearer …";
 const NO_TOKEN_EXISTS: &str = "\
     there is no valid token yet: put one of at least 32 characters into the file that \
-    SlimFaas__AdminTokenFile names; on Kubernetes, that is the entry token of the Secret \
-    slimfaas-admin";
+    SlimFaas__AdminTokenFile names; on Kubernetes, the gateway's log says why it cannot use the \
+    Secret slimfaas-admin";
 
 /// `Retry-After` for a failure that the next request may not encounter.
 const TRANSIENT_RETRY_SECS: u64 = 1;

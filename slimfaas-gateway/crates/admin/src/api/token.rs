@@ -1,6 +1,7 @@
-//! Bearer tokens, read from files. A request with a token has the permissions of its role, even
-//! from outside.
+//! Bearer tokens, read from files or a Secret. A request with a token has the permissions of its
+//! role, even from outside.
 
+use std::fmt;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -30,7 +31,7 @@ const READ_EVERY: Duration = Duration::from_secs(5);
 /// Random bytes in a token that the gateway generates.
 const RANDOM_BYTES: usize = 32;
 
-/// The tokens of all roles. A role without a token file has no members.
+/// The tokens of all roles. A role without a token has no members.
 #[derive(Clone)]
 pub struct RoleTokens {
     /// The administrator's token, if one is configured.
@@ -39,12 +40,14 @@ pub struct RoleTokens {
 }
 
 impl RoleTokens {
-    /// Reads the configured token files.
-    pub fn load(config: &Config) -> Self {
-        let admin_file = config.admin_token_file.clone();
+    /// Reads the configured token files. Without a file, the admin token is the first line of
+    /// `admin_secret`.
+    pub fn load(config: &Config, admin_secret: Option<watch::Receiver<Arc<String>>>) -> Self {
+        let admin_file = config.admin_token_file.clone().map(TokenSource::File);
+        let admin = admin_file.or(admin_secret.map(TokenSource::Secret));
         let viewer_file = config.viewer_token_file.clone();
         Self {
-            admin: admin_file.map(|file| Arc::new(RoleToken::in_file("administrator", file))),
+            admin: admin.map(|source| Arc::new(RoleToken::new("administrator", source))),
             viewer: viewer_file.map(|file| Arc::new(RoleToken::in_file("viewer", file))),
         }
     }
@@ -122,11 +125,50 @@ impl RoleTokens {
     }
 }
 
-/// The first line of a file, cached. Without the file, no client has the role.
+#[derive(Clone)]
+enum TokenSource {
+    File(PathBuf),
+    /// The entry of a Secret, which the orchestrator reads.
+    Secret(watch::Receiver<Arc<String>>),
+}
+
+impl TokenSource {
+    /// Waits until the token may have changed.
+    async fn changed(&mut self) {
+        match self {
+            Self::File(_) => tokio::time::sleep(READ_EVERY).await,
+            Self::Secret(entry) => {
+                // The sender is only dropped during the shutdown.
+                if entry.changed().await.is_err() {
+                    std::future::pending::<()>().await;
+                }
+            }
+        }
+    }
+
+    fn read_first_line(&self) -> io::Result<String> {
+        let text = match self {
+            Self::File(file) => io::read_to_string(File::open(file)?.take(FILE_BYTES_MAX))?,
+            Self::Secret(entry) => entry.borrow().to_string(),
+        };
+        Ok(text.lines().next().unwrap_or_default().trim().to_owned())
+    }
+}
+
+impl fmt::Display for TokenSource {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::File(file) => file.display().fmt(formatter),
+            Self::Secret(_) => formatter.write_str("Secret"),
+        }
+    }
+}
+
+/// The first line of its source, cached. Without one, no client has the role.
 pub struct RoleToken {
     /// Name of the role, for log lines.
     role: &'static str,
-    file: PathBuf,
+    source: TokenSource,
     /// The current token; empty if there is none.
     token: ArcSwap<String>,
     changes: watch::Sender<()>,
@@ -134,9 +176,13 @@ pub struct RoleToken {
 
 impl RoleToken {
     pub(crate) fn in_file(role: &'static str, file: PathBuf) -> Self {
+        Self::new(role, TokenSource::File(file))
+    }
+
+    fn new(role: &'static str, source: TokenSource) -> Self {
         let token = Self {
             role,
-            file,
+            source,
             token: ArcSwap::default(),
             changes: watch::Sender::new(()),
         };
@@ -144,13 +190,14 @@ impl RoleToken {
         token
     }
 
-    /// Reloads the file until `end`, so that a changed Secret applies without a restart.
+    /// Reloads the token until `end`, so that a changed Secret applies without a restart.
     pub async fn follow(self: Arc<Self>, mut end: drain::Watch) {
+        let mut source = self.source.clone();
         loop {
             tokio::select! {
                 biased;
                 () = end.signaled() => return,
-                () = tokio::time::sleep(READ_EVERY) => {}
+                () = source.changed() => {}
             }
 
             // A disk that hangs must not delay the shutdown.
@@ -163,40 +210,32 @@ impl RoleToken {
         }
     }
 
-    /// Reloads the file. A changed token ends the responses that the old one authorized. Blocks.
+    /// Reloads the token. A changed token ends the responses that the old one authorized. Blocks.
     fn refresh(&self) {
         // An unreadable file yields the empty token. Like any short token, it matches no request.
-        let first_line = self.read_first_line();
+        let first_line = self.source.read_first_line();
         let new_token = first_line.as_deref().unwrap_or_default();
         if **self.token.load() == new_token {
             return;
         }
 
         let role = self.role;
-        let file = self.file.display();
+        let source = &self.source;
         match &first_line {
             Err(error) => tracing::warn!(
                 %error,
-                %file,
+                %source,
                 "failed to read the {role} token; no request is authorized by it"
             ),
             Ok(token) if token.len() < CHARACTERS_MIN => tracing::warn!(
-                %file,
+                %source,
                 "ignoring the {role} token: it needs {CHARACTERS_MIN} characters"
             ),
-            Ok(_) => tracing::info!(%file, "loaded a new {role} token"),
+            Ok(_) => tracing::info!(%source, "loaded a new {role} token"),
         }
 
         self.token.store(Arc::new(new_token.to_owned()));
         self.changes.send_replace(());
-    }
-
-    fn read_first_line(&self) -> io::Result<String> {
-        let mut text = String::new();
-        File::open(&self.file)?
-            .take(FILE_BYTES_MAX)
-            .read_to_string(&mut text)?;
-        Ok(text.lines().next().unwrap_or_default().trim().to_owned())
     }
 
     /// The token, if it is valid.

@@ -586,7 +586,7 @@ const OPTIONS: &[EnvOption] = &[
         doc: "A file whose first line is a token of at least 32 characters, such as a mounted \
               Secret. Requests with it (`Authorization: Bearer …`) may use `/async-functions/…` \
               of every function, also from outside. It is reloaded every 5 seconds. Without a \
-              token, only internal callers may use these routes.",
+              file, gateways on Kubernetes create and share the Secret `slimfaas-admin`.",
         value: Text("a file's path", |draft, text| {
             set(&mut draft.config.admin_token_file, Ok(Some(text.into())))
         }),

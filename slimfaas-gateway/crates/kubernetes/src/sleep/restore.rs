@@ -17,6 +17,7 @@ use slimfaas_config::Config;
 use slimfaas_kube_objects::api::Api;
 use slimfaas_kube_objects::client::{FORBIDDEN, NOT_FOUND, RequestError, with_timeout};
 use slimfaas_kube_objects::kinds::{self, SleepKind};
+use slimfaas_kube_objects::namespaces::effective_labels;
 use slimfaas_kube_objects::workload::Workload;
 use slimfaas_kube_objects::workload::uninstall::{MarkedChange, UNINSTALLING, UninstallMarker};
 
@@ -183,8 +184,9 @@ impl Restorer<'_> {
         let api = Api::<Namespace>::all(self.client.clone());
         let listed = visit_all(&api, ListParams::default(), |namespace| {
             let name = namespace.name_any();
-            if selection.includes(&name, namespace.labels()) {
-                served.insert(name.into(), namespace.labels().clone());
+            let labels = effective_labels(&namespace.metadata);
+            if selection.includes(&name, &labels) {
+                served.insert(name.into(), labels);
             }
         })
         .await;

@@ -23,7 +23,7 @@ use slimfaas_kube_objects::ingress::IngressFacts;
 use slimfaas_kube_objects::kinds;
 use slimfaas_kube_objects::kinds::KindInfo;
 use slimfaas_kube_objects::mesh::MeshSettings;
-use slimfaas_kube_objects::namespaces::{NamespaceSelection, WatchScope};
+use slimfaas_kube_objects::namespaces::{NamespaceSelection, WatchScope, effective_labels};
 use slimfaas_kube_objects::network_policy::PolicyFacts;
 use slimfaas_kube_objects::object::Uid;
 use slimfaas_kube_objects::pod::PodFacts;
@@ -298,7 +298,7 @@ fn is_denied_watch(error: &watcher::Error) -> bool {
 fn watch_namespaces(client: &Client, selection: NamespaceSelection) -> BoxStream<'static, Change> {
     let read = move |object: Namespace| {
         let name = object.name_any();
-        if !selection.includes(&name, object.labels()) {
+        if !selection.includes(&name, &effective_labels(&object.metadata)) {
             return None;
         }
         Some(Change::Namespace(NamespaceFacts::of(name.into(), &object)))

@@ -83,13 +83,13 @@ pub enum Conflict {
     )]
     PathRulesNeedHttp,
     /// Only node agents can tell that no client of a Service is connected.
-    #[error("the function never sleeps without node agents; install the chart slimfaas-agent")]
+    #[error("the function never sleeps without node agents; set the chart's agent.enabled")]
     WakingNeedsAgents,
     /// Only node agents can freeze pods.
-    #[error("no pod is frozen without node agents; install the chart slimfaas-agent")]
+    #[error("no pod is frozen without node agents; set the chart's agent.enabled")]
     FreezingNeedsAgents,
     /// The node agents are installed without their freezer.
-    #[error("the agents do not freeze; set their chart's value freezing.enabled")]
+    #[error("the agents do not freeze; set the chart's value agent.freezing.enabled")]
     FreezingDisabled,
     /// The pods must keep running.
     #[error("the pod is never frozen, since {}; remove the annotation", .0.as_str())]

@@ -296,7 +296,7 @@ fn guards_survive_revocation_and_restarts_until_uninstall() {
         let mut agent = setup.start_agent_with(&[])?;
         // A watch follows the list, so the agent has then seen both objects.
         let is_own_watch = |target: &&String| {
-            target.contains("/slimfaas-system/")
+            target.contains("/slimfaas-agents/")
                 && !target.contains("/secrets")
                 && target.contains("watch=true")
         };

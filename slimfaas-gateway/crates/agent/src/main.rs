@@ -50,7 +50,7 @@ enum AgentCommand {
     /// Updates the agents' Secret three times. If it is interrupted, run it again.
     RotateKey {
         /// Namespace of the agents
-        #[arg(long, env = "SLIMFAAS_NAMESPACE", default_value = "slimfaas-system")]
+        #[arg(long, env = "SLIMFAAS_NAMESPACE", default_value = "slimfaas-agents")]
         namespace: String,
         /// Seconds in which all agents must receive an update; a broken watch is noticed within 100
         #[arg(long, default_value_t = 120)]
@@ -104,7 +104,7 @@ enum AgentCommand {
     /// Replaces the agents with `detach --stay`. Delete their DaemonSet afterwards.
     Uninstall {
         /// Namespace of the agents
-        #[arg(long, env = "SLIMFAAS_NAMESPACE", default_value = "slimfaas-system")]
+        #[arg(long, env = "SLIMFAAS_NAMESPACE", default_value = "slimfaas-agents")]
         namespace: String,
         /// Seconds in which all nodes must confirm
         #[arg(long, env = "SLIMFAAS_UNINSTALL_SECONDS", default_value_t = 180)]

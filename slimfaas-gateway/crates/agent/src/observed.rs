@@ -266,13 +266,32 @@ impl ObservedState {
             self.authority.tracks(namespace)
         };
 
-        if self.installation_of(pod).is_some() || (pod.is_managed() && !is_tracked) {
+        let needs_review = if pod.is_managed() {
+            !is_tracked
+        } else {
+            is_local && !self.authority.tracks(namespace) && self.may_join_group(pod)
+        };
+
+        if self.installation_of(pod).is_some() || needs_review {
             PolicyImpact::Authority
         } else if is_local || self.pods.is_agent(namespace, &pod.service_account) {
             PolicyImpact::Node
         } else {
             PolicyImpact::Unaffected
         }
+    }
+
+    /// Returns whether an annotation of its Namespace would make a pod a member, provided that the
+    /// installation that declares the namespace has authority there.
+    fn may_join_group(&self, pod: &NodePod) -> bool {
+        pod.inherits_group && self.authority.is_declared(&pod.owner.namespace)
+    }
+
+    /// Returns the cgroups of the local pods that can join a group in a served namespace.
+    pub(crate) fn group_candidates(&self) -> impl Iterator<Item = &PodCgroup> {
+        self.local_pods()
+            .filter(|(pod, _)| pod.inherits_group && self.authority.is_served(&pod.owner.namespace))
+            .filter_map(|(_, cgroup)| cgroup)
     }
 
     /// Removes a pod, or keeps it for its guard while its cgroup exists.
@@ -384,6 +403,8 @@ impl ObservedState {
         for (pod, _) in self.local_pods() {
             if pod.is_managed() {
                 needed.local.insert(Arc::clone(&pod.owner.namespace));
+            } else if self.may_join_group(pod) {
+                needed.all.insert(Arc::clone(&pod.owner.namespace));
             }
         }
 

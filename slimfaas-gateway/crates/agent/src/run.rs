@@ -71,7 +71,7 @@ pub struct RunOptions {
     #[arg(long, env = "SLIMFAAS_NODE_NAME")]
     node: String,
     /// Namespace of the agents, which holds their Secret
-    #[arg(long, env = "SLIMFAAS_NAMESPACE", default_value = "slimfaas-system")]
+    #[arg(long, env = "SLIMFAAS_NAMESPACE", default_value = "slimfaas-agents")]
     namespace: String,
     /// Callers that may scrape all guarded pods: comma-separated `namespace/*` or
     /// `namespace/workload`

@@ -257,12 +257,7 @@ impl UseSampler {
 /// Returns the reported pods, and those that may join a group: only its past tells an idle
 /// connection from a silent session.
 fn followed_pods(observed: &ObservedState) -> BTreeMap<CgroupId, PathBuf> {
-    let candidates = observed
-        .local_pods()
-        .filter(|(pod, _)| {
-            pod.inherits_group && observed.authority.is_declared(&pod.owner.namespace)
-        })
-        .filter_map(|(_, cgroup)| cgroup);
+    let candidates = observed.group_candidates();
     let reported = reported_pods(observed).map(|(_, cgroup)| cgroup);
 
     candidates

@@ -41,9 +41,10 @@ pub enum UninstallError {
     NoDaemonSet,
     /// These nodes could not confirm, so the uninstall has not begun.
     #[error(
-        "nothing was uninstalled, because these nodes are not ready and could not remove their \
+        "no agent was removed, because these nodes are not ready and could not remove their \
          eBPF programs: {0}. Repair or delete them, and uninstall again. To leave the programs on \
-         them, run `helm uninstall --no-hooks`"
+         them, run `helm uninstall --no-hooks`. Gateways of the same release put nothing to sleep \
+         while their StatefulSet has the annotation slimfaas.io/uninstalling"
     )]
     NodesNotReady(NodeNames),
     /// These nodes have not confirmed in time.

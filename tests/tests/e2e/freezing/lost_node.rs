@@ -83,7 +83,7 @@ fn an_uninstall_changes_nothing(fixture: &Fixture, lost_node: &str) -> Result<()
     );
     let log = agents.kubectl(&["logs", "job/slimfaas-agent-uninstall"])?;
     ensure!(
-        log.contains("nothing was uninstalled") && log.contains(lost_node),
+        log.contains("no agent was removed") && log.contains(lost_node),
         "{log}"
     );
     ensure!(read_generation()? == generation, "the agents were replaced");

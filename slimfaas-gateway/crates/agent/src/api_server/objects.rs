@@ -11,6 +11,7 @@ use kube::ResourceExt;
 use slimfaas_kube_objects::installation::{
     AGENT_NAME, DeclarationTooLong, DeclaredNamespaces, Installation,
 };
+use slimfaas_kube_objects::namespaces::effective_labels;
 use slimfaas_kube_objects::services::slice::ServiceSlice;
 
 pub(crate) use super::pods::{NodePod, PodAccess};
@@ -200,7 +201,7 @@ pub(crate) struct NamespaceLabels {
 
 impl NamespaceLabels {
     pub(super) fn of(object: &Namespace) -> Option<Self> {
-        let labels = object.labels().iter();
+        let labels = effective_labels(&object.metadata).into_iter();
         Some(Self {
             uid: object.uid()?.into(),
             name: object.name_any().into(),

@@ -85,7 +85,7 @@ pub(crate) enum ReviewResult {
 /// The namespaces whose authority the agent must know.
 #[derive(Default)]
 pub(crate) struct NeededNamespaces {
-    /// Namespaces with function pods or gateway slices.
+    /// Namespaces with function pods, gateway slices, or local pods that may join a group.
     pub(crate) all: BTreeSet<Arc<str>>,
     /// Those of them with a function pod on this node.
     pub(crate) local: BTreeSet<Arc<str>>,
@@ -853,6 +853,11 @@ impl AuthorityCache {
                     .is_some_and(CachedReview::is_allowed)
             })
             .map(|declaration| &declaration.installation)
+    }
+
+    /// Returns whether any installation has authority over a namespace.
+    pub(crate) fn is_served(&self, namespace: &str) -> bool {
+        self.authorized_installations(namespace).next().is_some()
     }
 
     /// Returns the tracked namespaces over which each installation has authority.

@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 use serde_json::{Value, json};
 use slimfaas_kube_objects::fixtures::decoded;
-use slimfaas_kube_objects::installation::AGENT_NAME;
+use slimfaas_kube_objects::installation::{AGENT_NAME, DeclaredNamespaces};
 use slimfaas_kube_objects::services::slice::ServiceSlice;
 use slimfaas_model::plan::RoutePath;
 use slimfaas_model::scaling::group::GroupId;
@@ -300,6 +300,31 @@ fn pods_of_all_nodes_follow_their_namespaces_group_except_gateways() {
 
     observed.apply(group(None));
     assert!(plan(&mut observed).members.is_empty());
+}
+
+#[test]
+fn a_declaration_without_authority_leaves_the_pods_of_a_namespace_alone() {
+    for (result, candidates) in [(ReviewResult::Denied, 0), (ReviewResult::Allowed, 1)] {
+        let mut observed = node();
+        let mut change = installation();
+        if let NodeChange::Installation(_, account) = &mut change {
+            account.declared = Some(DeclaredNamespaces {
+                names: ["bank".into()].into(),
+                label: None,
+            });
+        }
+        observed.apply(change);
+        let mut web = pod(10, ["n1", "bank", "web"], json!({}));
+        web.inherits_group = true;
+        assert_eq!(put(&mut observed, 10, web), PolicyImpact::Authority);
+        plan(&mut observed);
+        assert_eq!(observed.group_candidates().count(), 0);
+
+        let (at, request) = observed.authority.next_review().unwrap().clone();
+        observed.authority.record(&request, result, at);
+
+        assert_eq!(observed.group_candidates().count(), candidates);
+    }
 }
 
 #[test]

@@ -74,13 +74,17 @@ impl Renderer {
     }
 
     /// Runs Helm with `arguments`, the chart's directory and `--set` for each of `values`, and
-    /// returns its output.
+    /// returns its output. Unless `values` say otherwise, a gateway serves only its own namespace,
+    /// so that tests can share a cluster.
     ///
     /// # Errors
     /// Fails if Helm does.
     pub fn helm(&self, arguments: &[&str], values: &[&str]) -> Result<String> {
         let mut helm = Command::new(&self.helm);
         helm.args(arguments).arg(chart_dir(self.chart));
+        if self.chart == GATEWAY_CHART {
+            helm.args(["--set", "clusterWide=false"]);
+        }
         for value in values {
             helm.args(["--set", value]);
         }
@@ -155,7 +159,12 @@ pub fn charts() -> [PathBuf; 2] {
 }
 
 fn chart_dir(name: &str) -> PathBuf {
-    deploy().join("helm").join(name)
+    let gateway = deploy().join("helm").join(GATEWAY_CHART);
+    if name == GATEWAY_CHART {
+        gateway
+    } else {
+        gateway.join("charts").join(name)
+    }
 }
 
 /// Parses the non-empty documents of a YAML stream.

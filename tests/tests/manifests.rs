@@ -4,6 +4,7 @@
 
 mod manifests {
     mod check;
+    mod cluster_wide;
     mod dockerfile;
     mod metrics;
     mod other_systems;
@@ -45,7 +46,7 @@ const EVERYTHING: &[&str] = &[
     "service.type=NodePort,service.nodePort=30021,service.annotations.a=b",
     "ingress.enabled=true,ingress.className=nginx,ingress.tlsSecret=certificate,ingress.annotations.a=b",
     "persistence.storageClass=fast,persistence.size=5Gi,persistence.whenDeleted=Delete",
-    "peerKey.existingSecret=mine",
+    "peerKey.existingSecret=mine,adminToken.existingSecret=tokens",
     "podSecurityContext.runAsUser=1000810000,podSecurityContext.runAsGroup=0,podSecurityContext.fsGroup=null",
     "ignoreAgent=true,services.enabled=true,services.ports=10000-10099,releaseRequests.enabled=true",
     "kafka.enabled=true,kafka.replicas=2,kafka.image.tag=dev,kafka.resources.limits.memory=64Mi",
@@ -71,7 +72,7 @@ const AGENT_EVERYTHING: &[&str] = &[
     "affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution.nodeSelectorTerms[0].matchExpressions[0].key=old",
     "affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution.nodeSelectorTerms[0].matchExpressions[0].operator=DoesNotExist",
 ];
-const AGENT_NAMESPACE: &str = "slimfaas-system";
+const AGENT_NAMESPACE: &str = "slimfaas-agents";
 
 fn renderer(test: &str) -> Option<Renderer> {
     Renderer::find()
@@ -333,7 +334,7 @@ fn the_agents_pods_take_scheduling_values_and_stay_out_of_meshes() -> Result<()>
     ]
     .concat();
     let objects = objects(&chart.chart(AGENT_NAMESPACE, &values)?)?;
-    let set = &find(&objects, "DaemonSet/slimfaas-system/slimfaas-agent")?["spec"];
+    let set = &find(&objects, "DaemonSet/slimfaas-agents/slimfaas-agent")?["spec"];
     assert_eq!(set["updateStrategy"], json!({"type": "OnDelete"}));
 
     let metadata = json!({
@@ -857,7 +858,7 @@ fn permissions_are_exactly_these() -> Result<()> {
     ];
     let key = [
         json!({"apiGroups": [""], "resources": ["secrets"], "verbs": ["create"]}),
-        json!({"apiGroups": [""], "resources": ["secrets"], "resourceNames": ["slimfaas-peer"], "verbs": ["get"]}),
+        json!({"apiGroups": [""], "resources": ["secrets"], "resourceNames": ["slimfaas-peer", "slimfaas-admin"], "verbs": ["get"]}),
     ];
     let services = json!([
         {"apiGroups": [""], "resources": ["pods"], "verbs": ["delete"]},
@@ -879,7 +880,7 @@ fn permissions_are_exactly_these() -> Result<()> {
     let with_own_key = Value::from([&everywhere[..], &local[..]].concat());
     let mut others = 0;
     for (name, objects) in everything(&renderer)? {
-        if find(&objects, "DaemonSet/slimfaas-system/slimfaas-agent").is_ok() {
+        if find(&objects, "DaemonSet/slimfaas-agents/slimfaas-agent").is_ok() {
             continue;
         }
         for role in objects.iter().filter(|object| {
@@ -935,7 +936,7 @@ fn a_slow_start_restarts_neither_gateways_nor_agents() -> Result<()> {
         (base(&renderer)?, "StatefulSet/default/slimfaas"),
         (
             objects(&renderer.for_agent().chart(AGENT_NAMESPACE, &[])?)?,
-            "DaemonSet/slimfaas-system/slimfaas-agent",
+            "DaemonSet/slimfaas-agents/slimfaas-agent",
         ),
     ] {
         let probe = &containers(find(&objects, workload)?)
@@ -1049,7 +1050,13 @@ fn the_chart_rejects_invalid_values() -> Result<()> {
         ),
         ("httpRoute.enabled=true", "needs httpRoute.parentRefs"),
         ("spread.nodes=Always", "at '/spread/nodes'"),
-        ("agent.enabled=true", "'agent' not allowed"),
+        ("clusterWide=true,agent.typo=1", "'typo' not allowed"),
+        ("clusterWide=true,agent.namespace=", "at '/agent/namespace'"),
+        (
+            "clusterWide=true,agent.namespace=kube-system",
+            "would delete",
+        ),
+        ("namespaceLabel=team=a", "needs clusterWide"),
     ] {
         let refused = renderer
             .chart("default", &[values])

@@ -1,4 +1,11 @@
 # A private function, which only the workloads of its own namespace may call.
+apiVersion: v1
+kind: Namespace
+metadata:
+  name: shop
+  # The gateway serves the functions of namespaces with this label.
+  labels: {slimfaas.io/served-by: default}
+---
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: ledger, namespace: shop}

@@ -1,4 +1,11 @@
 # A worker that needs five seconds for each of GitHub's push events. The gateway receives and queues them.
+apiVersion: v1
+kind: Namespace
+metadata:
+  name: builds
+  # The gateway serves the functions of namespaces with this label.
+  labels: {slimfaas.io/served-by: default}
+---
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: builder}

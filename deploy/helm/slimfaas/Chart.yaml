@@ -7,3 +7,6 @@ version: 0.1.0
 appVersion: "0.1.0"
 kubeVersion: ">=1.29.0-0"
 keywords: [functions, serverless, scale-to-zero, gateway]
+dependencies:
+  # In charts/. The first value of the condition that is set decides.
+  - {name: slimfaas-agent, version: 0.1.0, alias: agent, condition: "agent.enabled,clusterWide"}

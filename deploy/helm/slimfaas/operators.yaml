@@ -1,4 +1,4 @@
-# The rows that the value `operators` adds to `workloadKinds` (docs/guides/operators.md).
+# The entries that the value `operators` adds to `workloadKinds` (docs/guides/operators.md).
 cloudnative-pg:
   group: postgresql.cnpg.io
   version: v1

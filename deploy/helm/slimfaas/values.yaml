@@ -1,4 +1,12 @@
-# The defaults match deploy/kustomize/base. README.md explains each value; values.schema.json rejects unknown ones.
+# README.md explains each value; values.schema.json rejects unknown ones.
+
+# true: any namespace can opt in, and an agent runs on each node. This needs Kubernetes 1.30 and a cluster administrator.
+# false: the gateway serves its own namespace, without cluster-wide permissions or agents, like deploy/kustomize/base.
+clusterWide: true
+
+# The values of the node agents (charts/slimfaas-agent/values.yaml). Add `enabled: false` if the cluster has agents already.
+agent:
+  namespace: slimfaas-agents
 
 # 1, or at least 3 where the gateway must survive the loss of a node; null: an autoscaler sets them.
 replicas: 1
@@ -15,15 +23,15 @@ image:
 # Further namespaces whose functions are served, as /function/{name}.{namespace}/…. They must exist.
 namespaces: []
 
-# The label by which further namespaces join and leave at run time, such as slimfaas.io/served-by=previews. This creates a
-# ClusterRole, and needs Kubernetes 1.30 (docs/operations/namespaces.md#namespaces-that-come-and-go).
-namespaceLabel: ""
+# With `clusterWide`, the label by which namespaces join. The annotation SlimFaas/Group on a Namespace implies this default,
+# so only a second installation needs another value (docs/operations/namespaces.md).
+namespaceLabel: slimfaas.io/served-by=default
 
 # Custom resources that can be functions or members, like Deployments (docs/reference/kubernetes.md#other-kinds-of-workloads):
 #   - {group: argoproj.io, version: v1alpha1, kind: Rollout, resource: rollouts}
-# A row with `stop` lets the resource of an operator sleep with its group (docs/guides/operators.md).
+# An entry with `stop` lets the resource of an operator sleep with its group (docs/guides/operators.md).
 workloadKinds: []
-# The rows of operators.yaml to add: cloudnative-pg, keda. The gateway may then patch those resources.
+# The entries of operators.yaml to add: cloudnative-pg, keda. The gateway may then patch those resources.
 operators: []
 
 # Domains whose host names belong to functions, which are served at NAME.DOMAIN (docs/guides/web-applications.md). `ingress` and
@@ -82,18 +90,21 @@ persistence:
   whenDeleted: Retain
 
 peerKey:
-  # A Secret with an entry `key` of at least 32 characters. Empty: the gateways make and share `slimfaas-peer`. With one,
-  # they need no access to Secrets.
+  # A Secret with an entry `key` of at least 32 characters. Empty: the gateways create `slimfaas-peer`.
   existingSecret: ""
 
-# The gateway uses the node agents of the chart slimfaas-agent if the cluster has them. true: it does not, and they guard
-# and freeze no pods for it.
+adminToken:
+  # A Secret with an entry `token` of at least 32 characters. Empty: the gateways create `slimfaas-admin`.
+  existingSecret: ""
+
+# The gateway uses the node agents if the cluster has them. true: it does not, and they guard and freeze no pods for it.
 ignoreAgent: false
 
 # The Services of functions wake them (docs/guides/services.md). The gateway then writes EndpointSlices, which only a cluster
 # administrator can allow. Each function with such Services takes one port of the range.
 services:
-  enabled: false
+  # auto: the value of `clusterWide`.
+  enabled: auto
   ports: 20000-21999
 
 # Frozen pods with SlimFaas/ReleaseRequests release this percentage of their CPU and memory requests (docs/guides/freezing.md).

@@ -76,14 +76,14 @@ rules:
     resources: [leases]
     resourceNames: [slimfaas, slimfaas-store]
     verbs: [get, update]
-  # The first gateway creates the peer key. RBAC cannot restrict `create` by resource name, but it gives no read access
-  # to other Secrets, and grants less than creating Jobs does.
+  # The first gateway creates the peer key and the admin token. RBAC cannot restrict `create` by resource name, but it
+  # gives no read access to other Secrets, and grants less than creating Jobs does.
   - apiGroups: [""]
     resources: [secrets]
     verbs: [create]
   - apiGroups: [""]
     resources: [secrets]
-    resourceNames: [slimfaas-peer]
+    resourceNames: [slimfaas-peer, slimfaas-admin]
     verbs: [get]
 ---
 apiVersion: rbac.authorization.k8s.io/v1

@@ -46,7 +46,6 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - name: SlimFaas__Hostname
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
-            - {name: SlimFaas__AdminTokenFile, value: /etc/slimfaas/admin/token}
             - {name: SlimFaas__ViewerTokenFile, value: /etc/slimfaas/admin/viewer-token}
           readinessProbe:
             httpGet: {path: /ready, port: http}

@@ -88,7 +88,7 @@ impl Namespaces {
 
     fn rename(&self, namespace: &mut Value) {
         match namespace.as_str() {
-            Some("default" | "slimfaas-system") => *namespace = json!(self.own),
+            Some("default" | "slimfaas-agents") => *namespace = json!(self.own),
             Some("functions") => *namespace = json!(self.functions),
             _ => {}
         }
@@ -112,6 +112,8 @@ impl Namespaces {
             "--server-side",
             "--force-conflicts",
             "--dry-run=server",
+            // Server-side apply rejects unknown fields. kubectl would take seconds to find them.
+            "--validate=false",
             "--filename",
             file,
         ];

@@ -32,7 +32,8 @@ impl LabelInstallation {
         };
 
         let label = format!("{LABEL_KEY}={}", fixture.namespace);
-        let values = format!("ignoreAgent=true,services.enabled=true,namespaceLabel={label}");
+        let values =
+            format!("clusterWide=true,agent.enabled=false,ignoreAgent=true,namespaceLabel={label}");
         Ok(Some(Self(fixture.with_chart(replicas, &values)?)))
     }
 

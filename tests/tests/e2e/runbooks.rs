@@ -30,7 +30,7 @@ fn execute(fixture: &Fixture, heading: &str, dir: &Scratch) -> Result<()> {
     let (commands, _) =
         block.with_context(|| format!("no commands under the heading {heading:?}"))?;
     let commands = commands.replace(
-        "kubectl --namespace functions",
+        "kubectl --namespace slimfaas",
         r#""$KUBECTL" --namespace "$NAMESPACE""#,
     );
     let script =

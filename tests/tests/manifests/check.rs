@@ -56,7 +56,7 @@ fn the_examples_and_installations_have_no_finding() -> Result<()> {
     all.extend(objects(
         &renderer
             .for_agent()
-            .chart("slimfaas-system", &["freezing.enabled=true"])?,
+            .chart("slimfaas-agents", &["freezing.enabled=true"])?,
     )?);
     all.extend(objects(
         &renderer.kustomize(&deploy().join("examples/base"))?,
@@ -94,7 +94,7 @@ fn warns_if_the_clients_of_an_ingress_count_as_one() -> Result<()> {
     const INGRESS: &str = "ingress.enabled=true";
     const UNDECLARED: &str =
         "ingress.enabled=true,extraEnv[0].name=SlimFaas__TrustedProxies,extraEnv[0].value=";
-    const LABEL: &str = "namespaceLabel=served=yes";
+    const LABEL: &str = "clusterWide=true,agent.enabled=false,namespaceLabel=served=yes";
 
     let Some(renderer) = renderer("warns_if_the_clients_of_an_ingress_count_as_one") else {
         return Ok(());
@@ -175,7 +175,7 @@ fn planted_mistakes_are_found() -> Result<()> {
     good[1]["spec"]["clusterIP"] = json!("None");
     good.extend(objects(&renderer.chart("default", &[])?)?);
     good.extend(objects(
-        &renderer.for_agent().chart("slimfaas-system", &[])?,
+        &renderer.for_agent().chart("slimfaas-agents", &[])?,
     )?);
     let finds = |expected: &str, plant: &dyn Fn(&mut Vec<Value>)| {
         let mut objects = good.clone();
@@ -332,7 +332,7 @@ fn the_shipped_rows_are_valid_and_have_their_permissions() -> Result<()> {
 
     let mut all = objects(&chart)?;
     all.extend(objects(
-        &renderer.for_agent().chart("slimfaas-system", &[])?,
+        &renderer.for_agent().chart("slimfaas-agents", &[])?,
     )?);
     assert_eq!(check(&all)?, [""; 0]);
     Ok(())

@@ -12,26 +12,14 @@ use slimfaas_tests::tools;
 
 use crate::{find, renderer};
 
-/// Renders a chart with the hook in the template `hook`, which is omitted without a cluster.
-fn render_with_hook(source: &Path, hook: &str, values: &Value) -> Result<Vec<Value>> {
-    let scratch = Scratch::new("chart")?;
-    let chart = scratch.path().join("chart");
-    let copy = Command::new("cp")
-        .arg("-RL")
-        .args([source, &chart])
-        .status();
-    ensure!(copy?.success(), "failed to copy the chart");
-
-    let hook = chart.join("templates").join(hook);
-    let has_cluster = r#"lookup "apps/v1" "DaemonSet" .Release.Namespace """#;
-    let unconditional = fs::read_to_string(&hook)?.replace(has_cluster, "true");
-    fs::write(&hook, unconditional)?;
-
+/// Renders a chart with its hooks, which a plain `helm template` omits.
+fn render_with_hooks(chart: &Path, values: &Value) -> Result<Vec<Value>> {
+    let scratch = Scratch::new("values")?;
     let file = scratch.path().join("values.json");
     fs::write(&file, values.to_string())?;
     let output = Command::new(tools::find("helm")?)
         .args(["template", "slimfaas", "--namespace=default", "--values"])
-        .args([&file, &chart])
+        .args([file.as_path(), chart])
         .arg("--api-versions=batch/v1/Job")
         .output()?;
     ensure!(output.status.success(), "{output:?}");
@@ -43,7 +31,7 @@ fn templates(mut values: Value) -> Result<[Value; 3]> {
     let [chart, _agent] = charts();
     values["kafka"] = json!({"enabled": true});
 
-    let rendered = render_with_hook(&chart, "restore.yaml", &values)?;
+    let rendered = render_with_hooks(&chart, &values)?;
     Ok([
         template(&rendered, "StatefulSet/default/slimfaas")?,
         template(&rendered, "Deployment/default/slimfaas-kafka")?,
@@ -135,7 +123,7 @@ fn the_agents_hook_tolerates_only_named_taints() -> Result<()> {
     }
     let [_gateway, chart] = charts();
     let hook = |values: Value| {
-        let rendered = render_with_hook(&chart, "uninstall.yaml", &values)?;
+        let rendered = render_with_hooks(&chart, &values)?;
         template(&rendered, "Job/default/slimfaas-agent-uninstall")
     };
 

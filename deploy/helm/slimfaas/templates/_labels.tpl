@@ -17,6 +17,26 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- end }}
 
+{{/* The label by which namespaces join; empty if none can. */}}
+{{- define "slimfaas.namespaceLabel" -}}
+{{- if .Values.clusterWide }}
+{{- .Values.namespaceLabel }}
+{{- else if ne .Values.namespaceLabel "slimfaas.io/served-by=default" }}
+{{- fail "namespaceLabel needs clusterWide=true: set that, or list the namespaces in `namespaces`" }}
+{{- end }}
+{{- end }}
+
+{{/* Not empty if the annotation SlimFaas/Group makes a Namespace join this installation. */}}
+{{- define "slimfaas.isDefault" -}}
+{{- if eq (include "slimfaas.namespaceLabel" .) "slimfaas.io/served-by=default" }}true{{ end }}
+{{- end }}
+
+{{/* Not empty if Services wake their workloads. */}}
+{{- define "slimfaas.wakesByServices" -}}
+{{- $enabled := .Values.services.enabled }}
+{{- if eq (toString $enabled) "auto" | ternary .Values.clusterWide $enabled }}true{{ end }}
+{{- end }}
+
 {{/* RBAC rules of the gateway in every namespace that it serves. */}}
 {{- define "slimfaas.rules" -}}
 - apiGroups: [apps]
@@ -123,7 +143,7 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{/* The annotations of the ServiceAccount. Node agents guard the pods of the namespaces that it declares. */}}
 {{- define "slimfaas.accountAnnotations" -}}
 {{- $own := dict "slimfaas.io/namespaces" (join "," .Values.namespaces) }}
-{{- with .Values.namespaceLabel }}
+{{- with include "slimfaas.namespaceLabel" . }}
 {{- $_ := set $own "slimfaas.io/namespace-label" . }}
 {{- end }}
 {{- range .Values.extraEnv }}
@@ -162,10 +182,10 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- with .Values.namespaces }}
 - {name: SlimFaas__Namespaces, value: {{ join "," . | quote }}}
 {{- end }}
-{{- with .Values.namespaceLabel }}
+{{- with include "slimfaas.namespaceLabel" . }}
 - {name: SlimFaas__NamespaceLabel, value: {{ . | quote }}}
 {{- end }}
-{{- if .Values.services.enabled }}
+{{- if include "slimfaas.wakesByServices" . }}
 - {name: SlimFaas__Services__Ports, value: {{ .Values.services.ports | quote }}}
 {{- end }}
 {{- end }}

@@ -1,4 +1,7 @@
-{{- with .Values.namespaceLabel }}
+{{- with include "slimfaas.namespaceLabel" . }}
+{{- if semverCompare "<1.30.0-0" $.Capabilities.KubeVersion.Version }}
+{{- fail "the cluster-wide installation needs Kubernetes 1.30: upgrade the cluster, or set clusterWide=false" }}
+{{- end }}
 {{- $name := printf "slimfaas-%s" $.Release.Namespace }}
 {{- $label := splitList "=" . }}
 {{- $named := prepend $.Values.namespaces $.Release.Namespace }}
@@ -14,7 +17,7 @@ rules:
   - apiGroups: [""]
     resources: [namespaces]
     verbs: [get, list, watch]
-  {{- if $.Values.services.enabled }}
+  {{- if include "slimfaas.wakesByServices" $ }}
   {{- include "slimfaas.serviceRules" $ | nindent 2 }}
   # The ClusterRoleBinding owns the EndpointSlices of labelled namespaces, so that they are deleted with it.
   - apiGroups: [rbac.authorization.k8s.io]
@@ -58,6 +61,13 @@ spec:
     - name: gateway
       expression: request.userInfo.username == 'system:serviceaccount:{{ $.Release.Namespace }}:slimfaas'
   variables:
+    {{- if include "slimfaas.isDefault" $ }}
+    # A selector cannot match annotations.
+    - name: joinsByGroup
+      expression: >-
+        has(namespaceObject.metadata.annotations) && 'SlimFaas/Group' in namespaceObject.metadata.annotations
+        && !('{{ first $label }}' in namespaceObject.metadata.labels)
+    {{- end }}
     - name: subresource
       expression: "has(request.subResource) ? request.subResource : ''"
     - name: addsReplicas
@@ -125,11 +135,14 @@ spec:
         owner.kind == 'ClusterRoleBinding' && owner.name == '{{ $name }}')
   validations:
     - expression: >-
+        {{- if include "slimfaas.isDefault" $ }}
+        variables.joinsByGroup ||
+        {{- end }}
         variables.addsReplicas || variables.disownsCronJob || variables.resumesCronJob || variables.changesRecords
         || variables.deletesOwnObject
         {{- range $number, $row := $rows }}{{ if $row.stop }} || variables.resumesKind{{ $number }}{{ end }}{{ end }}
       reason: Forbidden
-      message: {{ printf "this namespace lacks the label %s" . | quote }}
+      message: {{ printf "this namespace has not opted in: it lacks the label %s" . | quote }}
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding

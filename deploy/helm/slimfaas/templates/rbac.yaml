@@ -37,15 +37,22 @@ rules:
     resources: [leases]
     resourceNames: [slimfaas, slimfaas-store]
     verbs: [get, update]
+  {{- $secrets := list }}
   {{- if not .Values.peerKey.existingSecret }}
-  # The first gateway creates the peer key. RBAC cannot restrict `create` by resource name, but it gives no read access
-  # to other Secrets, and grants less than creating Jobs does.
+  {{- $secrets = append $secrets "slimfaas-peer" }}
+  {{- end }}
+  {{- if not .Values.adminToken.existingSecret }}
+  {{- $secrets = append $secrets "slimfaas-admin" }}
+  {{- end }}
+  {{- with $secrets }}
+  # The first gateway creates the peer key and the admin token. RBAC cannot restrict `create` by resource name, but it
+  # gives no read access to other Secrets, and grants less than creating Jobs does.
   - apiGroups: [""]
     resources: [secrets]
     verbs: [create]
   - apiGroups: [""]
     resources: [secrets]
-    resourceNames: [slimfaas-peer]
+    resourceNames: [{{ join ", " . }}]
     verbs: [get]
   {{- end }}
 ---

@@ -1,4 +1,4 @@
-{{- if .Values.services.enabled }}
+{{- if include "slimfaas.wakesByServices" . }}
 {{- range prepend .Values.namespaces .Release.Namespace }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1

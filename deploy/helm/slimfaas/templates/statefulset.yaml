@@ -4,6 +4,11 @@
 {{- $advice := "set persistence.enabled=%t, or see docs/reference/kubernetes.md#change-the-storage" }}
 {{- fail (printf (cat "Kubernetes cannot change the volumes of the installed StatefulSet:" $advice) $installed) }}
 {{- end }}
+{{- range (first .spec.template.spec.containers).env }}
+{{- if and (eq .name "SlimFaas__NamespaceLabel") (not $.Values.clusterWide) (not (hasKey $.Values.agent "enabled")) }}
+{{- fail "clusterWide=false would remove the node agents, and open all private pods: set agent.enabled to true or false" }}
+{{- end }}
+{{- end }}
 {{- end -}}
 apiVersion: apps/v1
 kind: StatefulSet
@@ -89,7 +94,9 @@ spec:
             {{- if .Values.peerKey.existingSecret }}
             - {name: SlimFaas__Peer__KeyFile, value: /etc/slimfaas/peer/key}
             {{- end }}
+            {{- if .Values.adminToken.existingSecret }}
             - {name: SlimFaas__AdminTokenFile, value: /etc/slimfaas/admin/token}
+            {{- end }}
             - {name: SlimFaas__ViewerTokenFile, value: /etc/slimfaas/admin/viewer-token}
             {{- with include "slimfaas.scopeEnv" . }}
             {{- trim . | nindent 12 }}
@@ -152,7 +159,7 @@ spec:
         {{- end }}
         # Optional. The entry `token` grants admin access, and `viewer-token` read-only access.
         - name: admin-token
-          secret: {secretName: slimfaas-admin, optional: true}
+          secret: {secretName: {{ .Values.adminToken.existingSecret | default "slimfaas-admin" | quote }}, optional: true}
   {{- with .Values.persistence }}
   {{- if .enabled }}
   # With `whenScaled: Delete`, scaling to zero would delete every copy of the queues.

@@ -7,7 +7,7 @@ patches:
   - patch: |-
       apiVersion: apps/v1
       kind: DaemonSet
-      metadata: {name: slimfaas-agent, namespace: slimfaas-system}
+      metadata: {name: slimfaas-agent, namespace: slimfaas-agents}
       spec:
         template:
           spec:

@@ -19,7 +19,7 @@ pub(super) const GATEWAY_POD: &str = "slimfaas-0";
 pub(super) const GATEWAY_PLACEMENT: PodPlacement = PodPlacement { node: 1, host: 250 };
 /// The name of the agent's chart and ServiceAccount.
 pub(super) const AGENT: &str = "slimfaas-agent";
-pub(super) const AGENT_NAMESPACE: &str = "slimfaas-system";
+pub(super) const AGENT_NAMESPACE: &str = "slimfaas-agents";
 
 /// The label of the served namespaces, whose value is `true`.
 const NAMESPACE_LABEL: &str = "example.com/served";
@@ -46,19 +46,23 @@ pub(super) struct ChartRelease(Vec<Value>);
 impl ChartRelease {
     pub(super) fn gateway(membership: Membership, namespaces: &[String]) -> Result<Self> {
         let served = match membership {
-            Membership::Label => format!("namespaceLabel={NAMESPACE_LABEL}=true"),
-            Membership::List => format!("namespaces={{{}}}", namespaces.join(",")),
+            Membership::Label => {
+                format!("agent.enabled=false,namespaceLabel={NAMESPACE_LABEL}=true")
+            }
+            Membership::List => {
+                format!("clusterWide=false,namespaces={{{}}}", namespaces.join(","))
+            }
         };
         Self::render(GATEWAY, GATEWAY, &["services.enabled=true", &served])
     }
 
     pub(super) fn agent() -> Result<Self> {
-        Self::render(AGENT, AGENT_NAMESPACE, &[])
+        Self::render(&format!("{GATEWAY}/charts/{AGENT}"), AGENT_NAMESPACE, &[])
     }
 
     fn render(chart: &str, namespace: &str, values: &[&str]) -> Result<Self> {
         let mut helm = Command::new(ensure_prebuilt("helm")?);
-        helm.args(["template", chart, "--no-hooks", "--namespace", namespace])
+        helm.args(["template", GATEWAY, "--no-hooks", "--namespace", namespace])
             .arg(repository().join("deploy/helm").join(chart));
         for value in values {
             helm.args(["--set", value]);

@@ -84,6 +84,7 @@ fn upgrade(gateway: &Fixture, values: &[&str]) -> Result<()> {
 fn commit_namespaces(argo: &ArgoApplication, namespaces: &[&str]) -> Result<()> {
     let values = json!({
         "image": {"tag": "dev", "pullPolicy": "Never"},
+        "clusterWide": false,
         "services": {"enabled": true},
         "namespaces": namespaces,
     });

@@ -1,11 +1,11 @@
-{{- /* Only `helm template` gets no list. Its output is applied by tools that would run the hook at once. */}}
-{{- if lookup "apps/v1" "DaemonSet" .Release.Namespace "" }}
+{{- /* Only a plain `helm template` knows no kinds. Its output is applied by tools that would run the hook at once. */}}
+{{- if .Capabilities.APIVersions.Has "batch/v1/Job" }}
 # Removes the eBPF programs from all nodes, and fails the uninstallation unless each node confirms it.
 apiVersion: batch/v1
 kind: Job
 metadata:
   {{- include "slimfaas-agent.hookMetadata" . | nindent 2 }}
-    # After its permissions.
+    # After its permissions, and under Helm also after the gateway's hook.
     helm.sh/hook-weight: "1"
 spec:
   backoffLimit: 0
@@ -56,7 +56,7 @@ spec:
           {{- end }}
           command: [slimfaas-agent, uninstall]
           env:
-            - {name: SLIMFAAS_NAMESPACE, value: {{ .Release.Namespace | quote }}}
+            - {name: SLIMFAAS_NAMESPACE, value: {{ include "slimfaas-agent.namespace" . }}}
             {{- with .Values.extraEnv }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
@@ -93,5 +93,5 @@ metadata:
   {{- include "slimfaas-agent.hookMetadata" . | nindent 2 }}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: slimfaas-agent-uninstall}
 subjects:
-  - {kind: ServiceAccount, name: slimfaas-agent-uninstall, namespace: {{ .Release.Namespace | quote }}}
+  - {kind: ServiceAccount, name: slimfaas-agent-uninstall, namespace: {{ include "slimfaas-agent.namespace" . }}}
 {{- end }}

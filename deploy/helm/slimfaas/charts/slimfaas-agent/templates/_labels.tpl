@@ -1,7 +1,11 @@
+{{- define "slimfaas-agent.namespace" -}}
+{{ .Values.namespace | default .Release.Namespace | quote }}
+{{- end }}
+
 {{/* Names omit the release, so that Helm rejects a second one: a node can run only one agent. */}}
 {{- define "slimfaas-agent.metadata" -}}
 name: slimfaas-agent
-namespace: {{ .Release.Namespace | quote }}
+namespace: {{ include "slimfaas-agent.namespace" . }}
 labels: {{- include "slimfaas-agent.labels" . | nindent 2 }}
 {{- end }}
 
@@ -10,7 +14,7 @@ app.kubernetes.io/name: slimfaas-agent
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
 app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}
-helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
+helm.sh/chart: {{ printf "slimfaas-agent-%s" .Chart.Version | replace "+" "_" }}
 {{- end }}
 
 {{/* The metadata of a pod, from the chart's context and the pod's name. A mesh's proxy would hide the agents' identity. */}}
@@ -24,7 +28,7 @@ annotations: {{- merge (dict "linkerd.io/inject" "disabled") ($values.podAnnotat
 {{/* The metadata of an object of the uninstall hook. After a failure it stays, for the Job's log. */}}
 {{- define "slimfaas-agent.hookMetadata" -}}
 name: slimfaas-agent-uninstall
-namespace: {{ .Release.Namespace | quote }}
+namespace: {{ include "slimfaas-agent.namespace" . }}
 labels: {{- include "slimfaas-agent.labels" . | nindent 2 }}
 annotations:
   helm.sh/hook: pre-delete

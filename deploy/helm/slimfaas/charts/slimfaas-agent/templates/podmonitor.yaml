@@ -3,7 +3,7 @@ apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
   name: slimfaas-agent
-  namespace: {{ .Release.Namespace | quote }}
+  namespace: {{ include "slimfaas-agent.namespace" . }}
   labels:
     {{- merge (dict) .Values.monitoring.labels (include "slimfaas-agent.labels" . | fromYaml) | toYaml | nindent 4 }}
 spec:

@@ -1,5 +1,8 @@
 # The defaults match deploy/kustomize/agent/base. README.md explains each value; values.schema.json rejects unknown ones.
 
+# A namespace for the agents, which the chart creates and deletes. Empty: that of the release.
+namespace: ""
+
 image:
   repository: slimfaas-agent
   # Empty: the chart's appVersion.

@@ -41,7 +41,7 @@ metadata:
   labels: {{- include "slimfaas-agent.labels" . | nindent 4 }}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: slimfaas-agent}
 subjects:
-  - {kind: ServiceAccount, name: slimfaas-agent, namespace: {{ .Release.Namespace | quote }}}
+  - {kind: ServiceAccount, name: slimfaas-agent, namespace: {{ include "slimfaas-agent.namespace" . }}}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
@@ -68,4 +68,4 @@ metadata:
   {{- include "slimfaas-agent.metadata" . | nindent 2 }}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: slimfaas-agent}
 subjects:
-  - {kind: ServiceAccount, name: slimfaas-agent, namespace: {{ .Release.Namespace | quote }}}
+  - {kind: ServiceAccount, name: slimfaas-agent, namespace: {{ include "slimfaas-agent.namespace" . }}}

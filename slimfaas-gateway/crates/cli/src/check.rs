@@ -14,8 +14,8 @@ use slimfaas_scaler::scraper::query_problems;
 
 use crate::connection::ClusterOptions;
 use crate::manifests::{
-    self, CheckReport, Examination, Finding, GroupPreview, Manifests, Origin, Permission,
-    ScalerRules, Severity, SleepObstacle, SleepingMember,
+    self, CheckReport, Examination, Finding, GroupPreview, Manifests, NamespaceGroups, Origin,
+    Permission, ScalerRules, Severity, SleepObstacle, SleepingMember,
 };
 use crate::output::{OutputOptions, note, printable, table, wrap, wrap_advice};
 
@@ -77,6 +77,16 @@ pub(super) struct CheckArguments {
     output: OutputOptions,
 }
 
+impl CheckArguments {
+    fn groups(&self) -> NamespaceGroups {
+        if self.as_group {
+            NamespaceGroups::Assumed
+        } else {
+            NamespaceGroups::Declared
+        }
+    }
+}
+
 /// Checks the given manifests, or else the cluster, and prints the findings. Fails on errors, and
 /// with `--strict` also on warnings.
 pub(super) async fn run(arguments: CheckArguments) -> Result<()> {
@@ -126,9 +136,8 @@ async fn check_cluster(arguments: &CheckArguments) -> Result<CheckReport> {
     // The empty namespace selects the gateways of all namespaces.
     let namespace = options.namespace.as_deref().unwrap_or_default();
     let objects = std::mem::take(&mut listing.objects);
-    let mut examination = Examination::new(objects, Origin::Cluster, namespace);
+    let mut examination = Examination::new(objects, Origin::Cluster, namespace, arguments.groups());
     if arguments.as_group {
-        examination.assume_groups();
         cluster
             .add_pods(|pod| examination.reports_pod(pod), &mut listing)
             .await?;
@@ -171,11 +180,9 @@ fn check_files(arguments: &CheckArguments) -> CheckReport {
         selected => selected.clone(),
     };
     let namespace = namespace.as_deref().unwrap_or("default");
-    let mut examination = Examination::new(objects, Origin::Manifests, namespace);
+    let mut examination =
+        Examination::new(objects, Origin::Manifests, namespace, arguments.groups());
     examination.report_unread(unread);
-    if arguments.as_group {
-        examination.assume_groups();
-    }
 
     let denied: Vec<Permission> = examination
         .permissions()

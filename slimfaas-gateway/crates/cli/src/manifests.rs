@@ -30,9 +30,10 @@ use slimfaas_model::function::CustomKind;
 pub(crate) use self::finding::{Finding, Severity};
 pub(crate) use self::functions::ScalerRules;
 use self::gateway::Gateway;
+pub(crate) use self::gateway::gateway_container;
 pub(crate) use self::groups::{GroupPreview, SleepObstacle, SleepingMember};
 use self::inventory::Inventory;
-pub(crate) use self::inventory::{DataReference, Origin};
+pub(crate) use self::inventory::{DataReference, NamespaceGroups, Origin};
 pub(crate) use self::manifest::only_namespace;
 pub(crate) use self::permissions::Permission;
 pub(crate) use self::stream::Manifests;
@@ -41,7 +42,7 @@ pub(crate) use self::stream::Manifests;
 pub(crate) struct Examination {
     inventory: Inventory,
     findings: Vec<Finding>,
-    previews_groups: bool,
+    groups: NamespaceGroups,
 }
 
 /// The result of an [`Examination`].
@@ -56,7 +57,7 @@ pub(crate) struct CheckReport {
     pub(crate) members: usize,
     /// Number of CronJobs that define a job.
     pub(crate) jobs: usize,
-    /// The effect of each group, after [`Examination::assume_groups`].
+    /// The effect of each group, with [`NamespaceGroups::Assumed`].
     pub(crate) groups: Vec<GroupPreview>,
 }
 
@@ -64,21 +65,19 @@ impl Examination {
     /// Prepares the objects of a cluster, or those of manifests, which are in `namespace` unless
     /// they name one. On a cluster, a `namespace` that is not empty excludes the gateways that do
     /// not serve it.
-    pub(crate) fn new(objects: Vec<Value>, origin: Origin, namespace: &str) -> Self {
+    pub(crate) fn new(
+        objects: Vec<Value>,
+        origin: Origin,
+        namespace: &str,
+        groups: NamespaceGroups,
+    ) -> Self {
         let mut findings = Vec::new();
-        let inventory = Inventory::new(objects, origin, namespace, &mut findings);
+        let inventory = Inventory::new(objects, origin, namespace, groups, &mut findings);
         Self {
             inventory,
             findings,
-            previews_groups: false,
+            groups,
         }
-    }
-
-    /// Reads the objects as if each namespace had `SlimFaas/Group`, and describes all groups in
-    /// the report.
-    pub(crate) fn assume_groups(&mut self) {
-        self.inventory.assume_groups();
-        self.previews_groups = true;
     }
 
     /// Returns the ConfigMaps and Secrets that the rules read. A cluster's are not listed.
@@ -125,7 +124,7 @@ impl Examination {
         placement::examine(&inventory, &mut findings);
         let jobs = functions::examine_jobs(&inventory, &mut findings);
         let functions = functions::examine(&inventory, rules, &mut findings);
-        let groups = if self.previews_groups {
+        let groups = if self.groups == NamespaceGroups::Assumed {
             groups::preview(&inventory, &functions, &mut findings)
         } else {
             Vec::new()

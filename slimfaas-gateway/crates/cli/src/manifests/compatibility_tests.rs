@@ -20,7 +20,7 @@ use self::Feature::{
     Autoscaler, Demand, Events, Freezing, GatewayOnly, Group, Private, PrivatePaths,
     ProxiedService, Release, ScheduledCalls, StatefulSet, SyncLimit, Tcp, Triggers, WakeOnService,
 };
-use super::{Examination, Origin, ScalerRules};
+use super::{Examination, NamespaceGroups, Origin, ScalerRules};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Feature {
@@ -330,7 +330,13 @@ impl Manifests {
             triggers: |_| Vec::new(),
         };
 
-        let report = Examination::new(objects, Origin::Manifests, "shop").finish(&[], rules);
+        let report = Examination::new(
+            objects,
+            Origin::Manifests,
+            "shop",
+            NamespaceGroups::Declared,
+        )
+        .finish(&[], rules);
         report
             .findings
             .into_iter()

@@ -212,8 +212,9 @@ impl<'a> SimulatedGateway<'a> {
                 findings.push(Finding::error(object, problem));
             }
         } else if expects_gateway {
-            let message = "no gateway serves its namespace; install one there, add it to the \
-                           chart's value namespaces, or give it the chart's namespaceLabel";
+            let message = "no gateway serves its namespace; give the Namespace the chart's \
+                           namespaceLabel (by default slimfaas.io/served-by=default), add it to \
+                           the value namespaces, or install a gateway there";
             findings.push(self.inventory.dangling_reference(object, message));
         }
     }

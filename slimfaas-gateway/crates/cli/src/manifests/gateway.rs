@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Container, PodSpec};
-use serde_json::Value;
+use k8s_openapi::api::core::v1::{Container, Pod, PodSpec};
+use serde_json::{Value, json};
 use slimfaas_config::env::{Invalid, Loaded};
 use slimfaas_config::{Config, env};
 use slimfaas_kube_objects::installation::Installation;
@@ -74,6 +74,16 @@ impl Gateway {
     pub(super) fn serves(&self, namespace: &str) -> bool {
         self.namespaces.contains(namespace)
     }
+}
+
+/// Returns the container of a pod that runs a gateway, with the options that its manifest contains.
+pub(crate) fn gateway_container(pod: &Pod) -> Option<(&Container, Config)> {
+    let mut containers = pod.spec.as_ref()?.containers.iter();
+    let container = containers.find(|container| runs_gateway(container))?;
+
+    let object = json!({"metadata": {"namespace": pod.metadata.namespace}});
+    let config = load_config(&object, container, &mut Vec::new())?;
+    Some((container, config))
 }
 
 fn runs_gateway(container: &Container) -> bool {

@@ -36,6 +36,7 @@ pub(super) fn examine(inventory: &Inventory, findings: &mut Vec<Finding>) {
         examine_replicas(inventory, &gateway.object, findings);
         examine_storage(inventory, gateway, findings);
         examine_declaration(inventory, gateway, findings);
+        examine_overlaps(inventory, gateway, findings);
         examine_clients(inventory, gateway, findings);
         relays::examine_gateway(inventory, &gateway.object, findings);
     }
@@ -76,6 +77,28 @@ fn examine_replicas(inventory: &Inventory, gateway: &Value, findings: &mut Vec<F
             replicas - 1
         );
         findings.push(Finding::warning(gateway, message));
+    }
+}
+
+/// Reports each other installation that switches the same Services.
+fn examine_overlaps(inventory: &Inventory, gateway: &Gateway, findings: &mut Vec<Finding>) {
+    if gateway.config.service_ports.is_none() {
+        return;
+    }
+
+    for other in &inventory.gateways {
+        if other.account == gateway.account || other.config.service_ports.is_none() {
+            continue;
+        }
+        if let Some(shared) = gateway.namespaces().find(|name| other.serves(name)) {
+            let message = format!(
+                "the gateway in {} also serves the namespace {shared}, so nothing sleeps there; \
+                 remove it from one installation, as by the label slimfaas.io/served-by \
+                 (docs/operations/namespaces.md)",
+                other.account.namespace
+            );
+            findings.push(Finding::error(&gateway.object, message));
+        }
     }
 }
 

@@ -6,11 +6,13 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{
     Container, EnvFromSource, EnvVar, EnvVarSource, SecretKeySelector,
 };
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::{Value, json};
 use slimfaas_config::annotations;
 use slimfaas_config::annotations::NamespaceAnnotations;
 use slimfaas_kube_objects::installation::AGENT_NAME;
 use slimfaas_kube_objects::kinds::KindInfo;
+use slimfaas_kube_objects::namespaces::effective_labels;
 use slimfaas_kube_objects::services::ServiceFacts;
 use slimfaas_kube_objects::workload::record::RECORDS;
 use slimfaas_model::function::{CustomKind, FunctionId, WorkloadKind};
@@ -31,6 +33,14 @@ pub(crate) enum Origin {
     Cluster,
     /// Files, which others may complete.
     Manifests,
+}
+
+/// The namespaces that count as having `SlimFaas/Group`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum NamespaceGroups {
+    Declared,
+    /// Each namespace without a group gets one of its own name, and the report describes all groups.
+    Assumed,
 }
 
 /// A ConfigMap or a Secret that the rules read.
@@ -54,6 +64,38 @@ pub(super) struct Inventory {
     services: BTreeMap<String, Vec<(usize, ServiceFacts)>>,
 }
 
+/// Returns the labels and the `SlimFaas/…` annotations of each namespace.
+fn namespace_metadata(objects: &[Value], groups: NamespaceGroups) -> BTreeMap<String, ObjectMeta> {
+    let mut namespaces = BTreeMap::new();
+    for object in objects.iter().filter(|object| kind(object) == "Namespace") {
+        let metadata = ObjectMeta {
+            labels: typed(&object["metadata"]["labels"]),
+            annotations: Some(slimfaas_annotations(object)),
+            ..ObjectMeta::default()
+        };
+        namespaces.insert(name(object).to_owned(), metadata);
+    }
+    if groups == NamespaceGroups::Declared {
+        return namespaces;
+    }
+
+    for object in objects {
+        // A listing of one namespace includes the gateways, agents and rules of others.
+        let namespace = namespace(object);
+        let is_infrastructure = matches!(kind(object), "ServiceAccount" | "DestinationRule")
+            || annotations::is_infrastructure(&pod_labels(object));
+        if namespace.is_empty() || is_infrastructure {
+            continue;
+        }
+
+        let metadata = namespaces.entry(namespace.to_owned()).or_default();
+        let own = metadata.annotations.get_or_insert_default();
+        own.entry(annotations::GROUP.to_owned())
+            .or_insert_with(|| namespace.to_owned());
+    }
+    namespaces
+}
+
 impl Inventory {
     /// Normalizes the objects, and reports those that Kubernetes or a gateway would reject.
     /// `namespace` is the namespace to check, or empty for all.
@@ -61,17 +103,18 @@ impl Inventory {
         mut objects: Vec<Value>,
         origin: Origin,
         namespace: &str,
+        groups: NamespaceGroups,
         findings: &mut Vec<Finding>,
     ) -> Self {
         for (position, object) in objects.iter_mut().enumerate() {
             normalize(object, position, origin, namespace, findings);
         }
 
-        let mut labels = NamespaceLabels::new();
-        for object in objects.iter().filter(|object| kind(object) == "Namespace") {
-            let own = typed(&object["metadata"]["labels"]).unwrap_or_default();
-            labels.insert(name(object).to_owned(), own);
-        }
+        let namespaces = namespace_metadata(&objects, groups);
+        let labels: NamespaceLabels = namespaces
+            .iter()
+            .map(|(name, metadata)| (name.clone(), effective_labels(metadata)))
+            .collect();
 
         // A check of one namespace ignores the gateways that do not serve it, and their findings.
         let checks_one_namespace = !namespace.is_empty();
@@ -83,10 +126,9 @@ impl Inventory {
             });
         }
 
-        let namespaces = objects
-            .iter()
-            .filter(|object| kind(object) == "Namespace")
-            .map(|object| (name(object).to_owned(), slimfaas_annotations(object)))
+        let namespaces = namespaces
+            .into_iter()
+            .map(|(name, metadata)| (name, metadata.annotations.unwrap_or_default()))
             .collect();
         let mut inventory = Self {
             objects,
@@ -161,23 +203,6 @@ impl Inventory {
                 let services = self.services.entry(namespace(object).to_owned());
                 services.or_default().push((position, facts));
             }
-        }
-    }
-
-    /// Gives each namespace without a group one of its own name.
-    pub(super) fn assume_groups(&mut self) {
-        for object in &self.objects {
-            // A listing of one namespace includes the gateways, agents and rules of others.
-            let namespace = namespace(object);
-            let is_infrastructure = matches!(kind(object), "ServiceAccount" | "DestinationRule")
-                || annotations::is_infrastructure(&pod_labels(object));
-            if namespace.is_empty() || is_infrastructure {
-                continue;
-            }
-
-            let own = self.namespaces.entry(namespace.to_owned()).or_default();
-            own.entry(annotations::GROUP.to_owned())
-                .or_insert_with(|| namespace.to_owned());
         }
     }
 

@@ -7,6 +7,7 @@ use slimfaas_kube_objects::installation::Installation;
 use slimfaas_kube_objects::kinds::{KINDS, KindInfo};
 use slimfaas_kube_objects::rbac::format_rule;
 use slimfaas_kube_objects::workload::record::RECORDS;
+use slimfaas_kubernetes::GatewaySecret;
 
 use super::finding::{Finding, Severity};
 use super::gateway::Gateway;
@@ -122,10 +123,19 @@ fn rules_in(namespace: &str, gateway: &Gateway) -> Vec<Rule> {
             Rule::new("coordination.k8s.io", "leases", "get update").only("slimfaas-store"),
         ]);
     }
-    // Without a key file, the gateways share their peer key through a Secret.
-    if is_gateway_namespace && config.peer.key_file.is_none() {
+
+    // Without a file, the gateways share their peer key and the admin token through Secrets.
+    let mut secrets = Vec::new();
+    if config.peer.key_file.is_none() {
+        secrets.push(Rule::new(CORE_GROUP, "secrets", "get").only(GatewaySecret::PeerKey.name()));
+    }
+    if config.admin_token_file.is_none() {
+        secrets
+            .push(Rule::new(CORE_GROUP, "secrets", "get").only(GatewaySecret::AdminToken.name()));
+    }
+    if is_gateway_namespace && !secrets.is_empty() {
         rules.push(Rule::new(CORE_GROUP, "secrets", "create"));
-        rules.push(Rule::new(CORE_GROUP, "secrets", "get").only("slimfaas-peer"));
+        rules.extend(secrets);
     }
 
     // Services wake functions through EndpointSlices.

@@ -82,8 +82,8 @@ const RULES: ScalerRules = ScalerRules {
 };
 
 pub(super) fn as_group(objects: Vec<Value>) -> CheckReport {
-    let mut examination = Examination::new(objects, Origin::Manifests, "shop");
-    examination.assume_groups();
+    let examination =
+        Examination::new(objects, Origin::Manifests, "shop", NamespaceGroups::Assumed);
     examination.finish(&[], RULES)
 }
 
@@ -91,7 +91,13 @@ pub(super) fn as_group(objects: Vec<Value>) -> CheckReport {
 #[track_caller]
 fn check(objects: &[&Value], expected: Option<&str>) {
     let objects = objects.iter().copied().cloned().collect();
-    let report = Examination::new(objects, Origin::Manifests, "shop").finish(&[], RULES);
+    let report = Examination::new(
+        objects,
+        Origin::Manifests,
+        "shop",
+        NamespaceGroups::Declared,
+    )
+    .finish(&[], RULES);
 
     match (&report.findings[..], expected) {
         ([], None) => {}
@@ -111,7 +117,13 @@ fn notes_the_setting_of_a_gitops_tool_once() {
         let managed = json!({"metadata": {"managedFields": [entry]}});
         let objects = ["web", "api"].map(|name| patched(function(name), managed.clone()));
 
-        let report = Examination::new(objects.into(), Origin::Manifests, "shop").finish(&[], RULES);
+        let report = Examination::new(
+            objects.into(),
+            Origin::Manifests,
+            "shop",
+            NamespaceGroups::Declared,
+        )
+        .finish(&[], RULES);
 
         let [finding] = &report.findings[..] else {
             panic!("{manager}: {:?}", report.findings);
@@ -491,7 +503,13 @@ fn advice_to_wake_by_a_service_names_the_option_that_the_gateway_lacks() {
     let web = on_pods(function("web"), "Port", "80");
     let objects = vec![gateway, web, service("web", "http")];
 
-    let report = Examination::new(objects, Origin::Manifests, "shop").finish(&[], RULES);
+    let report = Examination::new(
+        objects,
+        Origin::Manifests,
+        "shop",
+        NamespaceGroups::Declared,
+    )
+    .finish(&[], RULES);
 
     let findings = format!("{:?}", report.findings);
     assert!(findings.contains("services.enabled and "), "{findings}");
@@ -794,7 +812,8 @@ fn a_group_on_a_cluster_needs_a_gateway_and_agents() {
     let group = annotated(namespace(), "Group", "shop");
     let objects = vec![group, deployment("web", "serve"), service("web", "http")];
 
-    let report = Examination::new(objects, Origin::Cluster, "shop").finish(&[], RULES);
+    let report = Examination::new(objects, Origin::Cluster, "shop", NamespaceGroups::Declared)
+        .finish(&[], RULES);
 
     let findings = format!("{:?}", report.findings);
     assert!(findings.contains("no gateway serves"), "{findings}");
@@ -826,7 +845,12 @@ fn a_service_account_must_declare_what_its_gateways_serve() {
         });
 
         let objects = vec![gateway.clone(), account];
-        let examination = Examination::new(objects, Origin::Manifests, "shop");
+        let examination = Examination::new(
+            objects,
+            Origin::Manifests,
+            "shop",
+            NamespaceGroups::Declared,
+        );
         let mut findings = examination.finish(&[], RULES).findings;
         findings.retain(|finding| finding.severity == Severity::Error);
 
@@ -835,6 +859,54 @@ fn a_service_account_must_declare_what_its_gateways_serve() {
             ([finding], Some(text)) if finding.message.contains(text) => {}
             _ => panic!("expected {expected:?}, found {findings:?}"),
         }
+    }
+}
+
+/// Returns a gateway in `namespace` that wakes by Services, and has one more option.
+fn gateway_with(namespace: &str, option: &str, value: &str) -> Value {
+    let mut gateway = workload("StatefulSet", "slimfaas", "slimfaas gateway");
+    gateway["metadata"]["namespace"] = json!(namespace);
+    let template = &mut gateway["spec"]["template"];
+    template["metadata"]["labels"] = json!({"app.kubernetes.io/name": "slimfaas"});
+    template["spec"]["containers"][0]["env"] = json!([
+        {"name": "SlimFaas__Services__Ports", "value": "20000-20999"},
+        {"name": option, "value": value},
+    ]);
+    gateway
+}
+
+#[test]
+fn a_group_joins_the_default_installation_and_must_have_no_other() {
+    use NamespaceGroups::{Assumed, Declared};
+    const UNSERVED: &str = "no gateway serves";
+    const SHARED: &str = "also serves the namespace shop";
+
+    let default = gateway_with(
+        "a",
+        "SlimFaas__NamespaceLabel",
+        "slimfaas.io/served-by=default",
+    );
+    let other = gateway_with("b", "SlimFaas__Namespaces", "shop");
+    let group = annotated(namespace(), "Group", "shop");
+    let mut labelled = group.clone();
+    labelled["metadata"]["labels"] = json!({"slimfaas.io/served-by": "b"});
+
+    for (mut objects, groups, expected) in [
+        (vec![], Declared, Some(UNSERVED)),
+        (vec![], Assumed, None),
+        (vec![group.clone()], Declared, None),
+        (vec![group, other.clone()], Declared, Some(SHARED)),
+        (vec![labelled, other], Declared, None),
+    ] {
+        objects.extend([default.clone(), function("web")]);
+
+        let examination = Examination::new(objects, Origin::Manifests, "shop", groups);
+
+        let findings = format!("{:?}", examination.finish(&[], RULES).findings);
+        let found = [UNSERVED, SHARED]
+            .into_iter()
+            .find(|text| findings.contains(text));
+        assert_eq!(found, expected, "{findings}");
     }
 }
 
@@ -999,7 +1071,12 @@ fn names_gateways_and_functions_that_a_mesh_breaks() {
     check(&[&ambient, &private], Some("drops all its callers"));
 
     let gateway = workload("StatefulSet", "slimfaas", "slimfaas gateway");
-    let report = Examination::new(vec![linkerd, gateway], Origin::Manifests, "shop");
+    let report = Examination::new(
+        vec![linkerd, gateway],
+        Origin::Manifests,
+        "shop",
+        NamespaceGroups::Declared,
+    );
     let findings = report.finish(&[], RULES).findings;
     let names_mesh = |finding: &Finding| finding.message.contains("get a Linkerd sidecar");
     assert!(findings.iter().any(names_mesh), "{findings:?}");
@@ -1056,7 +1133,7 @@ fn a_gateway_in_ambient_mode_is_fine_in_a_cluster_without_agents() {
     ];
 
     for (origin, expected) in [(Origin::Cluster, false), (Origin::Manifests, true)] {
-        let report = Examination::new(objects.clone(), origin, "shop");
+        let report = Examination::new(objects.clone(), origin, "shop", NamespaceGroups::Declared);
         let findings = report.finish(&[], RULES).findings;
         let names_mesh = |finding: &Finding| finding.message.contains("ambient mode");
         assert_eq!(findings.iter().any(names_mesh), expected, "{findings:?}");

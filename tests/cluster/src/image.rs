@@ -58,7 +58,7 @@ pub(crate) enum ImageName {
 }
 
 impl ImageName {
-    fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         self.into()
     }
 

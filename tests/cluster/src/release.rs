@@ -1,4 +1,5 @@
-//! `cargo xtask release`: builds the files of a release. It publishes nothing.
+//! `cargo xtask release`: builds the files of a release, and with `--push` publishes its images and
+//! charts.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -22,6 +23,12 @@ const IMAGES: [ImageName; 4] = [
     ImageName::Agent,
     ImageName::Kafka,
     ImageName::Example,
+];
+
+/// Names of the charts, with their directories below `deploy/helm`. The first contains the second.
+const CHARTS: [(&str, &str); 2] = [
+    ("slimfaas", "slimfaas"),
+    ("slimfaas-agent", "slimfaas/charts/slimfaas-agent"),
 ];
 
 /// Names of the install manifests, with their kustomizations below `deploy/kustomize`.
@@ -48,6 +55,10 @@ pub(crate) struct ReleaseOptions {
     /// Build without profile-guided optimization, which takes 40 minutes on two cores
     #[arg(long)]
     no_pgo: bool,
+    /// Push the images to the registry, and the charts to its path `charts`, with Docker's
+    /// credentials
+    #[arg(long, requires = "registry")]
+    push: bool,
 }
 
 pub(crate) fn build(options: &ReleaseOptions) -> Result<()> {
@@ -68,15 +79,23 @@ pub(crate) fn build(options: &ReleaseOptions) -> Result<()> {
     release.pack_documentation()?;
 
     progress("packing charts and manifests");
-    release.pack_chart("slimfaas")?;
-    release.pack_chart("slimfaas-agent")?;
+    release.pack_charts()?;
     for (name, dir) in MANIFESTS {
         release.render_manifest(name, dir)?;
     }
 
     progress("writing the SBOM and the checksums");
     release.write_sbom()?;
-    write_checksums(&release.out)
+    write_checksums(&release.out)?;
+
+    if options.push {
+        // The charts come last, so that none refers to a missing image.
+        for image in IMAGES {
+            release.push_image(image.name())?;
+        }
+        release.push_charts()?;
+    }
+    Ok(())
 }
 
 struct ReleaseBuilder {
@@ -114,17 +133,57 @@ impl ReleaseBuilder {
         })
     }
 
-    /// Builds images whose tags end with the architecture. `VERSION` itself is the tag of the image
-    /// index, which a maintainer makes when pushing them.
     fn build_images(&self, contents: &ImageContents, architecture: Architecture) -> Result<()> {
         let archives = image::build_into(&IMAGES, contents, self.scratch.path(), |name| {
-            format!("{}{name}:{VERSION}-{}", self.prefix, architecture.name())
+            self.image_reference(name)
         })?;
 
-        for archive in archives {
-            let name = archive.file_stem().context("an archive has a name")?;
-            let file = format!("{}-image-{}.tar", name.display(), platform(architecture));
-            fs::rename(&archive, self.out.join(file))?;
+        for (image, archive) in IMAGES.iter().zip(archives) {
+            fs::rename(archive, self.image_archive(image.name(), architecture))?;
+        }
+        Ok(())
+    }
+
+    /// Returns the reference that the charts use. An archive has it too, so that a node can load
+    /// the image without a registry.
+    fn image_reference(&self, name: &str) -> String {
+        format!("{}{name}:{VERSION}", self.prefix)
+    }
+
+    fn image_archive(&self, name: &str, architecture: Architecture) -> PathBuf {
+        let platform = platform(architecture);
+        self.out.join(format!("{name}-image-{platform}.tar"))
+    }
+
+    /// Pushes an image for each architecture, and then their index.
+    fn push_image(&self, name: &str) -> Result<()> {
+        let crane = ensure_prebuilt("crane")?;
+        let reference = self.image_reference(name);
+        progress(&format!("pushing {reference}"));
+
+        let mut index = Command::new(&crane);
+        index.args([
+            "index",
+            "append",
+            "--docker-empty-base",
+            "--tag",
+            &reference,
+        ]);
+        for architecture in Architecture::ALL {
+            let archive = self.image_archive(name, architecture);
+            let tagged = format!("{reference}-{}", architecture.name());
+            run(Command::new(&crane).arg("push").arg(archive).arg(&tagged))?;
+            index.args(["--manifest", &tagged]);
+        }
+        run(&mut index)
+    }
+
+    fn push_charts(&self) -> Result<()> {
+        for (name, _) in CHARTS {
+            run(Command::new(ensure_prebuilt("helm")?)
+                .arg("push")
+                .arg(self.out.join(format!("{name}-{VERSION}.tgz")))
+                .arg(format!("oci://{}charts", self.prefix)))?;
         }
         Ok(())
     }
@@ -154,20 +213,19 @@ impl ReleaseBuilder {
         compress(&book, &self.out)
     }
 
-    fn pack_chart(&self, name: &str) -> Result<()> {
-        let source = format!("deploy/helm/{name}");
-        copy_from_repository(
-            &["--recursive", "--dereference", &source],
-            self.scratch.path(),
-        )?;
+    fn pack_charts(&self) -> Result<()> {
+        let scratch = self.scratch.path();
+        copy_from_repository(&["--recursive", "--dereference", "deploy/helm"], scratch)?;
+        let charts = CHARTS.map(|(_, dir)| scratch.join("helm").join(dir));
 
-        let chart = self.scratch.path().join(name);
-        let values_file = chart.join("values.yaml");
-        let values = fs::read_to_string(&values_file)?;
-        fs::write(&values_file, self.add_registry(&values, "repository"))?;
+        for chart in &charts {
+            let values_file = chart.join("values.yaml");
+            let values = fs::read_to_string(&values_file)?;
+            fs::write(&values_file, self.add_registry(&values, "repository"))?;
+        }
 
         let mut helm = Command::new(ensure_prebuilt("helm")?);
-        helm.arg("package").arg(chart);
+        helm.arg("package").args(charts);
         helm.arg("--destination").arg(&self.out);
         output(&mut helm)?;
         Ok(())

@@ -45,9 +45,9 @@ pub(super) const TOOLS: &[Tool] = &[
         binary: "coredns",
     },
     Tool {
-        name: "gitea",
-        package: "gitea=1.25.5",
-        binary: "gitea",
+        name: "crane",
+        package: "crane=0.21.6",
+        binary: "crane",
     },
     Tool {
         name: "helm",
@@ -98,11 +98,6 @@ pub(super) const TOOLS: &[Tool] = &[
         name: "mdbook",
         package: "mdbook=0.5.2",
         binary: "mdbook",
-    },
-    Tool {
-        name: "mongod",
-        package: "mongodb=8.0.23",
-        binary: "mongod",
     },
     Tool {
         name: "postgres",

@@ -516,18 +516,17 @@ fn changes_of_the_manifest_apply_and_an_invalid_one_does_not() -> Result<()> {
 /// Runs the `sh` blocks of the guide's local part. A block that starts a gateway runs in a terminal
 /// of its own.
 #[test]
-fn the_getting_started_guide_works_as_written() -> Result<()> {
+fn the_local_guide_works_as_written() -> Result<()> {
     let port = std::net::TcpListener::bind(loopback(30_021)).context("port 30021 is in use");
     if let Err(error) = port.and(tools::find("python3")).and(tools::find("curl")) {
         skip_or_fail("applications", "the guide", error);
         return Ok(());
     }
-    let guide = fs::read_to_string(
-        Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/getting-started.md"),
-    )?;
+    let guide =
+        fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/guides/local.md"))?;
     let local = guide
         .split_once("## Serve your own")
-        .and_then(|(_, rest)| rest.split("## Deploy").next())
+        .and_then(|(_, rest)| rest.split("## Add functions").next())
         .context("sections")?;
     let (project, mut gateway, mut shown) = (Project::new()?, None::<Server>, String::new());
     for block in local

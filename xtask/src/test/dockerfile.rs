@@ -36,7 +36,7 @@ const DISTROLESS: [&str; 2] = [
 
 /// The e2e tests that run with the images of the host's architecture: the quick start and the
 /// examples.
-const ON_THE_CLUSTER: &str = "test(/the_getting_started_guide|^e2e::examples::/)";
+const ON_THE_CLUSTER: &str = "test(/^e2e::quick_start::/)";
 /// The loopback tests that run with the emulated gateway: synchronous and queued calls. Local mode
 /// is left out, since its gateway executes its own binary, which the host's kernel cannot run.
 const EMULATED: &str = "test(/^loopback::forwarding::/) \

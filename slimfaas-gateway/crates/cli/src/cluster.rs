@@ -18,6 +18,7 @@ use slimfaas_kube_objects::installation::INSTALLATION_LABEL;
 use slimfaas_kube_objects::kinds::{KINDS, KindInfo};
 use slimfaas_kube_objects::pod::PodFacts;
 use slimfaas_kube_objects::rbac;
+use slimfaas_kubernetes::GatewaySecret;
 use slimfaas_platform::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
@@ -26,7 +27,7 @@ use crate::manifests;
 use crate::manifests::{DataReference, Permission};
 
 const GATEWAYS: &str = "app.kubernetes.io/name=slimfaas";
-const AGENTS: &str = "app.kubernetes.io/name=slimfaas-agent";
+pub(crate) const AGENTS: &str = "app.kubernetes.io/name=slimfaas-agent";
 
 /// The reason why a cluster or its gateway cannot be reached.
 #[derive(Debug, thiserror::Error)]
@@ -129,6 +130,11 @@ impl RemoteCluster {
             client: Client::try_from(config)?,
             namespace,
         })
+    }
+
+    /// Returns a client with the user's permissions.
+    pub(crate) fn client(&self) -> Client {
+        self.client.clone()
     }
 
     fn namespace(&self) -> &str {
@@ -374,7 +380,7 @@ fn namespaced_resources() -> Vec<ApiResource> {
     resources
 }
 
-fn resource(group: &str, version: &str, kind: &str) -> ApiResource {
+pub(crate) fn resource(group: &str, version: &str, kind: &str) -> ApiResource {
     ApiResource::from_gvk(&GroupVersionKind::gvk(group, version, kind))
 }
 
@@ -392,6 +398,10 @@ fn unless_forbidden<T>(result: kube::Result<T>) -> kube::Result<Option<T>> {
 }
 
 impl RemoteGateway {
+    pub(crate) fn pod(&self) -> &Pod {
+        &self.pod
+    }
+
     /// Returns the pod's namespace.
     pub(crate) fn namespace(&self) -> String {
         self.pod.namespace().unwrap_or_default()
@@ -401,8 +411,9 @@ impl RemoteGateway {
     /// Secret with them.
     pub(crate) async fn token(&self) -> Option<String> {
         let mut volumes = self.pod.spec.as_ref()?.volumes.iter().flatten();
-        let volume = volumes.find(|volume| volume.name == "admin-token")?;
-        let secret_name = volume.secret.as_ref()?.secret_name.as_ref()?;
+        let volume = volumes.find(|volume| volume.name == "admin-token");
+        let mounted = volume.and_then(|volume| volume.secret.as_ref()?.secret_name.as_deref());
+        let secret_name = mounted.unwrap_or(GatewaySecret::AdminToken.name());
 
         let secrets = Api::<Secret>::namespaced(self.client.clone(), &self.namespace());
         let data = secrets.get(secret_name).await.ok()?.data?;

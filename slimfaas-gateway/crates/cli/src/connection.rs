@@ -19,7 +19,7 @@ use slimfaas_platform::net::{self, TcpListener};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::cluster::{RemoteCluster, RemoteError};
+use crate::cluster::{RemoteCluster, RemoteError, RemoteGateway};
 use crate::output::{note, print, printable};
 use crate::project::{self, LocalEndpoint};
 use crate::received;
@@ -156,8 +156,19 @@ impl GatewayOptions {
         let gateway = timeout(TIMEOUT, cluster.gateway())
             .await
             .context("the Kubernetes API server does not respond")??;
+        GatewayConnection::forward(gateway, port_name, self.token_file.as_deref()).await
+    }
+}
+
+impl GatewayConnection {
+    /// Connects through a port-forward, with the token in `token_file` or else that of the cluster.
+    pub(super) async fn forward(
+        gateway: RemoteGateway,
+        port_name: &'static str,
+        token_file: Option<&Path>,
+    ) -> Result<Self> {
         let name = format!("the namespace {}", gateway.namespace());
-        let token = match &self.token_file {
+        let token = match token_file {
             Some(file) => Some(read_token(file)?),
             None => gateway.token().await,
         };
@@ -172,7 +183,7 @@ impl GatewayOptions {
             note(&format!("port-forward failed: {error}"))
         }));
 
-        Ok(GatewayConnection {
+        Ok(Self {
             url,
             token,
             name,
@@ -286,8 +297,8 @@ impl GatewayConnection {
         if self.forwarding.is_empty() {
             "this needs the admin token: pass --token-file"
         } else {
-            "this needs the admin token: pass --token-file, or create the Secret slimfaas-admin \
-             (docs/operations/dashboard.md)"
+            "this needs the admin token: pass --token-file, or get access to the Secret \
+             slimfaas-admin (docs/operations/dashboard.md)"
         }
     }
 

@@ -1,9 +1,9 @@
 //! The command line of `slimfaas`.
 //!
-//! Start with [`run`]. Each command has a module: `local`, `check`, `publish`, `store`, `restore`,
-//! `example`, and `remote` for those that query a running gateway. They find that gateway with
-//! `connection` and `project`, parse its responses with `received`, and print with `output`, `why`
-//! and `exit`. Commands that run a gateway leave that to the binary's [`Launcher`].
+//! Start with [`run`]. Each command has a module: `local`, `check`, `cluster_test`, `publish`,
+//! `store`, `restore`, `example`, and `remote` for those that query a running gateway. They find that
+//! gateway with `connection` and `project`, parse its responses with `received`, and print with
+//! `output`, `why` and `exit`. Commands that run a gateway leave that to the binary's [`Launcher`].
 //!
 //! `cluster` reaches a Kubernetes cluster from outside, and `mailbox` its gateways without the admin
 //! token. `manifests` has the rules of `check`.
@@ -11,6 +11,7 @@
 
 mod check;
 mod cluster;
+mod cluster_test;
 mod connection;
 mod example;
 mod exit;
@@ -36,6 +37,8 @@ use slimfaas_local::child;
 use tokio::runtime::{self, Runtime};
 
 use crate::check::CheckArguments;
+use crate::cluster_test::TestArguments;
+use crate::cluster_test::pod::TestPodCommand;
 use crate::example::command::{ExampleFunctionArguments, ExampleJobArguments};
 use crate::exit::EXIT_NOT_STARTED;
 pub use crate::exit::{CliFailure, problems_error};
@@ -73,6 +76,11 @@ enum GatewayCommand {
     /// if there are errors.
     #[command(after_help = check::EXAMPLES)]
     Check(CheckArguments),
+    /// Try sleep, wakes, freezing, access control and queues on your cluster.
+    ///
+    /// It runs pods of the gateway's image in temporary namespaces for about two minutes, and deletes
+    /// them, also after Ctrl-C. The exit code is 1 if a check fails.
+    Test(TestArguments),
     /// Publish a CloudEvent to a gateway, and show the result of each delivery.
     ///
     /// The exit code is 0 if every subscriber received the event, and 1 otherwise. Try it:
@@ -100,6 +108,9 @@ enum GatewayCommand {
     ExampleFunction(ExampleFunctionArguments),
     /// Run the example job, which prints words.
     ExampleJob(ExampleJobArguments),
+    /// Run the program of a pod; used internally by `test`.
+    #[command(subcommand, hide = true)]
+    TestPod(TestPodCommand),
     /// Execute a replica's command; used internally by `local up`.
     #[command(name = child::SUBCOMMAND, hide = true)]
     LocalChild {
@@ -127,6 +138,8 @@ fn execute(command: GatewayCommand, launcher: &dyn Launcher) -> Result<(), CliFa
         GatewayCommand::Local(command) => local::run(command, launcher),
         GatewayCommand::Remote(command) => block_on(remote::run(command)),
         GatewayCommand::Check(arguments) => block_on(check::run(arguments)),
+        GatewayCommand::Test(arguments) => block_on(cluster_test::run(arguments)),
+        GatewayCommand::TestPod(command) => block_on(cluster_test::pod::run(command)),
         GatewayCommand::Publish(arguments) => block_on(publish::run(*arguments)),
         GatewayCommand::Store(command) => store::run(control_runtime()?, launcher, command),
         GatewayCommand::RestoreWorkloads { dropped: false } => block_on(restore::all()),

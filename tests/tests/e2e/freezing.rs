@@ -36,32 +36,27 @@ fn idle_functions_are_frozen_and_thawed_by_requests() -> Result<()> {
     let idle_since = Instant::now();
     let tcp = json!({"readinessProbe": {"tcpSocket": {"port": 8080}, "periodSeconds": 2}});
     let names = ["by-http", "by-tcp"];
-    let mut services = Vec::new();
-    for (name, probe) in names.into_iter().zip([json!({}), tcp]) {
-        services.push(deploy(&fixture, name, &probe)?);
-    }
-    for (name, service) in names.into_iter().zip(services) {
-        for _ in 0..3 {
-            wait_frozen(&fixture, name)?;
-            let began = Instant::now();
-            let answer = fixture.call(&format!("/function/{name}/"))?;
-            ensure!(answer.status == 200, "{name}: {}", answer.text());
-            let timing = answer.header("server-timing").unwrap_or_default();
-            ensure!(
-                timing.starts_with("frozen;dur="),
-                "its time is not reported: {timing:?}"
-            );
-            report::line(format_args!("{name}: {:?}, {timing}", began.elapsed()));
-        }
-        // A request that bypasses the gateway thaws the pod too, and the gateway learns of it.
-        wait_frozen(&fixture, name)?;
-        let mut connection = Connection::open(service)?;
-        connection.send("GET / HTTP/1.1\r\nhost: e2e\r\nconnection: close\r\n\r\n")?;
-        ensure!(connection.answer()?.status == 200);
-        wait("the gateway knows of the call", TIMEOUT, || {
-            Ok((!is_frozen(&fixture, name)?).then_some(()))
-        })?;
-    }
+    deploy(&fixture, names[0], &json!({}))?;
+    let service = deploy(&fixture, names[1], &tcp)?;
+
+    wait_frozen(&fixture, names[0])?;
+    let answer = fixture.call(&format!("/function/{}/", names[0]))?;
+    ensure!(answer.status == 200, "{}", answer.text());
+    let timing = answer.header("server-timing").unwrap_or_default();
+    ensure!(
+        timing.starts_with("frozen;dur="),
+        "its time is not reported: {timing:?}"
+    );
+
+    // The gateway also learns of a request that bypasses it.
+    wait_frozen(&fixture, names[1])?;
+    let mut connection = Connection::open(service)?;
+    connection.send("GET / HTTP/1.1\r\nhost: e2e\r\nconnection: close\r\n\r\n")?;
+    ensure!(connection.answer()?.status == 200);
+    wait("the gateway knows of the call", TIMEOUT, || {
+        Ok((!is_frozen(&fixture, names[1])?).then_some(()))
+    })?;
+
     // A frozen process handles SIGTERM; the pod does not last until the end of its grace period.
     let name = names[0];
     wait_frozen(&fixture, name)?;

@@ -15,15 +15,12 @@ use super::functions::with_host_directories;
 const IMAGE: &str = "host";
 const PYTHON: &str = "python-groups";
 /// The tools whose directories are on the `PATH` of a container.
-const TOOLS: [&str; 9] = [
+const TOOLS: [&str; 6] = [
     PYTHON,
     "postgres",
     "redis-server",
     "traefik",
     "etcd",
-    "ssh",
-    "gitea",
-    "mongod",
     "hikari",
 ];
 

@@ -131,8 +131,11 @@ fn services_wake_functions_and_bypass_the_gateway_while_they_are_awake() -> Resu
                 scope.spawn(|| any_port_and_protocol_wakes_but_no_own_call(&fixture, &callers[1]));
             let loki =
                 scope.spawn(|| metrics_port::calls_keep_the_function_up(&fixture, &callers[1]));
+            let balanced = scope.spawn(|| {
+                a_function_stays_up_while_an_ingress_targets_its_pods(&fixture, &callers[0])
+            });
             let application = application::sleeps_and_wakes(&fixture, &callers[0]);
-            [in_use, ineligible, ports, loki]
+            [in_use, ineligible, ports, loki, balanced]
                 .into_iter()
                 .try_for_each(|part| part.join().expect("errors are returned"))
                 .and(application)
@@ -358,11 +361,10 @@ fn an_awake_function_needs_no_gateway(fixture: &Fixture, pod: &PodInfo) -> Resul
 }
 
 /// No controller serves the Ingress, so only its annotation stands in for a load balancer.
-#[test]
-fn a_function_stays_up_while_an_ingress_targets_its_pods() -> Result<()> {
-    let Some(fixture) = install("ip_targets", ClusterAccess::Agents, 1)? else {
-        return Ok(());
-    };
+fn a_function_stays_up_while_an_ingress_targets_its_pods(
+    fixture: &Fixture,
+    pod: &PodInfo,
+) -> Result<()> {
     let function = Workload {
         name: "balanced",
         replicas: 1,
@@ -377,21 +379,17 @@ fn a_function_stays_up_while_an_ingress_targets_its_pods() -> Result<()> {
         "spec": {"ingressClassName": "cloud", "defaultBackend": backend},
     });
 
-    let scenario = || {
-        deploy(&fixture, &function, json!({}))?;
-        let callers = deploy_callers(&fixture)?;
-        fixture.wait_replicas("deployment", "balanced", 0, TIMEOUT)?;
+    deploy(fixture, &function, json!({}))?;
+    fixture.wait_replicas("deployment", "balanced", 0, TIMEOUT)?;
 
-        fixture.apply(&ingress.to_string())?;
-        fixture.wait_replicas("deployment", "balanced", 1, TIMEOUT)?;
-        wait("the status names the load balancer", TIMEOUT, || {
-            let status = status(&fixture, &callers[0], "balanced")?.to_string();
-            ensure!(status.contains("targets its pods directly"), "{status}");
-            Ok(Some(()))
-        })?;
+    fixture.apply(&ingress.to_string())?;
+    fixture.wait_replicas("deployment", "balanced", 1, TIMEOUT)?;
+    wait("the status names the load balancer", TIMEOUT, || {
+        let status = status(fixture, pod, "balanced")?.to_string();
+        ensure!(status.contains("targets its pods directly"), "{status}");
+        Ok(Some(()))
+    })?;
 
-        fixture.kubectl(&["delete", "ingress", "edge"])?;
-        fixture.wait_replicas("deployment", "balanced", 0, TIMEOUT)
-    };
-    scenario().with_context(|| fixture.logs())
+    fixture.kubectl(&["delete", "ingress", "edge"])?;
+    fixture.wait_replicas("deployment", "balanced", 0, TIMEOUT)
 }

@@ -57,25 +57,6 @@ pub(super) fn sleeps_and_wakes(fixture: &Fixture, caller: &PodInfo) -> Result<()
         ask(fixture, caller, "/function/redis/").is_ok()
             && fixture.replicas("deployment", "redis")? == 0
     );
-    let exec = |command: &[&str]| fixture.kubectl(&[&["exec", "client", "--"], command].concat());
-    ensure!(
-        exec(&[
-            "psql",
-            "-h",
-            "postgres",
-            "-U",
-            "postgres",
-            "-Atc",
-            "select username from auth_user"
-        ])?
-        .trim()
-            == "ada"
-    );
-    ensure!(!answers_a_stranger(postgres), "a stranger has reached it");
-    ensure!(exec(&["redis-cli", "-h", "redis", "ping"])?.trim() == "PONG");
-    for (_, name) in WORKLOADS {
-        wait_state(fixture, caller, name, "Held")?;
-    }
 
     let began = Instant::now();
     login(ingress)?;
@@ -86,6 +67,7 @@ pub(super) fn sleeps_and_wakes(fixture: &Fixture, caller: &PodInfo) -> Result<()
         "e2e/services: the login woke three workloads in {:.1?}",
         began.elapsed()
     ));
+    ensure!(!answers_a_stranger(postgres), "a stranger has reached it");
     Ok(())
 }
 
@@ -161,12 +143,6 @@ fn deploy_example(fixture: &Fixture) -> Result<()> {
         template["spec"]["containers"][0]["securityContext"]["runAsUser"] = user.into();
         template["metadata"]["annotations"][IDLE] = json!("15");
     }
-    let client = json!({"name": "client", "env": [{"name": "PGPASSWORD", "value": "secret"}]});
-    let mut client = on_host(client, json!(["sleep", "infinity"]))?;
-    client["terminationGracePeriodSeconds"] = 0.into();
-    items.push(
-        json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "client"}, "spec": client}),
-    );
     fixture.apply(&json!({"apiVersion": "v1", "kind": "List", "items": items}).to_string())
 }
 

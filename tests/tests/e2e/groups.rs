@@ -45,6 +45,9 @@ fn applications_sleep_and_wake_as_groups() -> Result<()> {
         GroupScenario::new("grpc", servers::grpc_tiers_sleep_together)
             .then_alone(servers::grpc_tiers_answer_the_first_request),
         GroupScenario::new("etcd", servers::etcd_wakes_with_three_members),
+        GroupScenario::new("gitea", servers::gitea_wakes_by_ssh_and_http),
+        GroupScenario::new("mongodb", servers::mongodb_sleeps)
+            .then_alone(servers::mongodb_wakes_by_the_name_of_its_pod),
         GroupScenario::new("policies", policies::rejected_callers_get_no_answer),
         GroupScenario::new(
             "triggers",

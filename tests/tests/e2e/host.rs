@@ -15,12 +15,15 @@ use super::functions::with_host_directories;
 const IMAGE: &str = "host";
 const PYTHON: &str = "python-groups";
 /// The tools whose directories are on the `PATH` of a container.
-const TOOLS: [&str; 6] = [
+const TOOLS: [&str; 9] = [
     PYTHON,
     "postgres",
     "redis-server",
     "traefik",
     "etcd",
+    "ssh",
+    "gitea",
+    "mongod",
     "hikari",
 ];
 

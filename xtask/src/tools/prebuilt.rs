@@ -50,6 +50,11 @@ pub(super) const TOOLS: &[Tool] = &[
         binary: "crane",
     },
     Tool {
+        name: "gitea",
+        package: "gitea=1.25.5",
+        binary: "gitea",
+    },
+    Tool {
         name: "helm",
         package: "kubernetes-helm=4.2.0",
         binary: "helm",
@@ -98,6 +103,11 @@ pub(super) const TOOLS: &[Tool] = &[
         name: "mdbook",
         package: "mdbook=0.5.2",
         binary: "mdbook",
+    },
+    Tool {
+        name: "mongod",
+        package: "mongodb=8.0.23",
+        binary: "mongod",
     },
     Tool {
         name: "postgres",

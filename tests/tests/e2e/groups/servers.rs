@@ -1,4 +1,4 @@
-//! Applications with several tiers or replicas. No first request is repeated.
+//! Applications with several tiers, replicas, ports or names. No first request is repeated.
 
 use std::time::{Duration, Instant};
 
@@ -59,4 +59,54 @@ pub(super) fn etcd_wakes_with_three_members(app: &Application<'_>) -> Result<()>
 
     // Peers that connected through a gateway during the start are still members.
     app.wait_asleep()
+}
+
+pub(super) fn gitea_wakes_by_ssh_and_http(app: &Application<'_>) -> Result<()> {
+    let host = app.dns_name("gitea");
+    app.deploy(&[include_str!("manifests/gitea.yaml")])?;
+    app.wait_serving("/api/healthz")?;
+    wait("the Service routes", TIMEOUT, || {
+        app.installation
+            .run_client(&["curl", "--fail", &host])
+            .map(Some)
+    })?;
+    app.installation
+        .run_client(&["sh", "git-client.sh", "register", &host])?;
+    app.form_group(IDLE)?;
+
+    app.wait_asleep()?;
+    app.installation
+        .run_client(&["sh", "git-client.sh", "push", &host])?;
+
+    app.wait_asleep()?;
+    let note = app.get("/ada/notes/raw/branch/main/note.txt")?;
+    ensure!(note.trim() == "pushed by SSH", "{note}");
+    Ok(())
+}
+
+pub(super) fn mongodb_sleeps(app: &Application<'_>) -> Result<()> {
+    app.deploy(&[include_str!("manifests/mongodb.yaml")])?;
+    wait("the replica set is initiated", TIMEOUT, || {
+        run_mongo_client(app, "initiate").map(Some)
+    })?;
+    run_mongo_client(app, "insert")?;
+
+    app.form_group(IDLE)?;
+    app.wait_asleep()
+}
+
+/// The driver gives up after 30 s, which MongoDB's start exceeds while 40 other pods start.
+pub(super) fn mongodb_wakes_by_the_name_of_its_pod(app: &Application<'_>) -> Result<()> {
+    let documents = run_mongo_client(app, "insert")?;
+    ensure!(
+        documents.trim() == "2",
+        "expected 2 documents, found {documents}"
+    );
+    app.wait_asleep()
+}
+
+fn run_mongo_client(app: &Application<'_>, action: &str) -> Result<String> {
+    let host = app.dns_name("mongo-0.mongo");
+    app.installation
+        .run_client(&["python-groups", "mongo_client.py", action, &host])
 }

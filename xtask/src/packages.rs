@@ -11,6 +11,9 @@ use crate::terminal::progress;
 /// System binary directories, which are not on every user's `PATH`.
 const SYSTEM_DIRS: &[&str] = &["/usr/local/sbin", "/usr/sbin", "/sbin"];
 
+/// The keys that sign Debian's releases.
+pub const DEBIAN_KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
+
 /// Finds a binary on `PATH` or in the system directories.
 pub fn find(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
@@ -54,6 +57,16 @@ pub fn install(purpose: &str, find_missing: impl Fn() -> Vec<&'static str>) -> R
         still_missing.join(", ")
     );
     Ok(())
+}
+
+/// Returns the URL of the Debian mirror that this machine uses.
+pub fn debian_mirror() -> Result<String> {
+    let sites = output(Command::new("apt-get").args(["indextargets", "--format", "$(SITE)"]))?;
+    sites
+        .lines()
+        .find(|site| site.ends_with("/debian"))
+        .map(str::to_owned)
+        .context("apt has no Debian mirror configured")
 }
 
 fn run_apt(apt: &Path, arguments: &[&str]) -> Result<()> {

@@ -34,8 +34,9 @@ const PACKAGED: &[(&str, &str)] = &[
     ("nsenter", "util-linux"),
     ("mount", "mount"),
 ];
+pub(crate) const DEBIAN_CNI_DIR: &str = "/usr/lib/cni";
 /// Directories of the network plugins: of Debian's package, and of the project's releases.
-const CNI_DIRS: &[&str] = &["/usr/lib/cni", "/opt/cni/bin"];
+const CNI_DIRS: &[&str] = &[DEBIAN_CNI_DIR, "/opt/cni/bin"];
 
 pub(crate) struct Binaries {
     pub(crate) etcd: PathBuf,

@@ -98,11 +98,16 @@ pub(crate) fn objects(
 ) -> Result<String> {
     let mut objects = dns_role_and_storage_class();
     for node in nodes {
-        for number in 1..=VOLUMES {
-            objects += &create_volume(dir, node, number)?;
-        }
+        objects += &volumes(dir, node)?;
     }
     Ok(objects)
+}
+
+/// Creates the directories of a node's persistent volumes, and returns their manifests.
+pub(crate) fn volumes(dir: &ClusterDir, node: ClusterNode) -> Result<String> {
+    (1..=VOLUMES)
+        .map(|number| create_volume(dir, node, number))
+        .collect()
 }
 
 fn dns_role_and_storage_class() -> String {

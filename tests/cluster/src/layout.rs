@@ -37,12 +37,17 @@ pub struct ClusterNode(pub u8);
 impl ClusterNode {
     /// This machine, which also runs the control plane.
     pub const FIRST: Self = Self(1);
+    /// The optional virtual machine, which [`Self::all`] does not include.
+    pub const VM: Self = Self(NODES_MAX + 1);
 
     pub fn all(count: u8) -> impl Iterator<Item = Self> + Clone {
         (1..=count).map(Self)
     }
 
     pub fn name(self) -> String {
+        if self == Self::VM {
+            return "node-vm".to_owned();
+        }
         format!("node-{}", self.0)
     }
 

@@ -16,12 +16,16 @@ use xtask::terminal::{failure, progress};
 use super::binaries::Binaries;
 use super::layout::{ADMINISTRATOR, ClusterDir, ClusterNode, NAME, remove_dir};
 use super::processes::{self, ClusterProcess};
-use super::{access, api_server, cgroups, control_plane, network, node};
+use super::{access, api_server, cgroups, control_plane, network, node, vm};
 
 /// Timeout of each startup step. All steps together take about ten seconds on an idle machine.
 const STEP_TIMEOUT: Duration = Duration::from_secs(90);
 /// Interval between readiness checks, each of which starts a process.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// Timeout for the virtual machine to boot and join, in an emulator on a busy machine.
+const BOOT_TIMEOUT: Duration = Duration::from_secs(600);
+/// Longer than [`CHECK_INTERVAL`], to leave the CPU to the emulator.
+const BOOT_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Kernel settings that pods need enabled; `down` restores them.
 const NETWORK_SETTINGS: &[&str] = &["net/ipv4/ip_forward", "net/bridge/bridge-nf-call-iptables"];
@@ -154,10 +158,12 @@ fn try_start(
 ) -> Result<()> {
     let nodes = ClusterNode::all(node_count);
     prepare_machine(dir)?;
-    dir.create(nodes.clone())?;
+    // The API server reads its users only once, and the virtual machine may join later.
+    let possible_nodes = nodes.clone().chain([ClusterNode::VM]);
+    dir.create(possible_nodes.clone())?;
     cgroups::create(nodes.clone())?;
     network::create()?;
-    access::create(dir, nodes.clone())?;
+    access::create(dir, possible_nodes)?;
 
     // The container runtimes start while the API server does.
     processes::start(dir, "etcd", &api_server::etcd(dir, &binaries.etcd))?;
@@ -177,7 +183,7 @@ fn try_start(
     for (node, namespace_pid) in namespace_pids {
         start_kubelet_and_proxy(dir, node, namespace_pid, binaries)?;
     }
-    create_objects(dir, nodes)?;
+    create_objects(dir, &control_plane::objects(dir, nodes)?)?;
     processes::start(dir, "coredns", &control_plane::dns(dir, binaries)?)?;
 
     // The API server builds this document on first use. Beside running tests, that outlasts the
@@ -186,6 +192,38 @@ fn try_start(
         kubectl(dir, &["get", "--raw=/openapi/v2"]).is_ok()
     })?;
     wait_for_nodes(dir, node_count.into())
+}
+
+/// Adds the virtual machine, with these image archives, to the running cluster.
+pub(crate) fn start_vm(dir: &ClusterDir, binaries: &Binaries, images: &[PathBuf]) -> Result<()> {
+    let name = ClusterNode::VM.name();
+    ensure!(
+        !processes::all(dir)?.contains_key(&name),
+        "{name} exists, and its images may be outdated: run `cargo xtask cluster down`"
+    );
+
+    create_objects(dir, &control_plane::volumes(dir, ClusterNode::VM)?)?;
+    network::connect_vm()?;
+    let qemu = processes::start(dir, &name, &vm::prepare(dir, binaries, images)?)?;
+
+    progress(&format!("waiting for {name}"));
+    let start = Instant::now();
+    loop {
+        let nodes = nodes(dir).unwrap_or_default();
+        if nodes.iter().any(|node| node.name == name && node.is_ready) {
+            progress(&format!("{name} ready in {} s", start.elapsed().as_secs()));
+            return Ok(());
+        }
+
+        interrupts::check()?;
+        qemu.check_alive(dir, &name)?;
+        ensure!(
+            start.elapsed() < BOOT_TIMEOUT,
+            "{name} is not ready in time: {}",
+            processes::last_lines(dir, &name)
+        );
+        std::thread::sleep(BOOT_CHECK_INTERVAL);
+    }
 }
 
 fn start_controllers(dir: &ClusterDir, binaries: &Binaries) -> Result<()> {
@@ -211,9 +249,9 @@ fn start_kubelet_and_proxy(
     Ok(())
 }
 
-fn create_objects(dir: &ClusterDir, nodes: impl Iterator<Item = ClusterNode>) -> Result<()> {
+fn create_objects(dir: &ClusterDir, manifests: &str) -> Result<()> {
     let file = dir.access("objects.yaml");
-    fs::write(&file, control_plane::objects(dir, nodes)?)?;
+    fs::write(&file, manifests)?;
 
     let filename = format!("--filename={}", file.display());
     kubectl(dir, &["create", "--validate=false", &filename])?;
@@ -249,7 +287,7 @@ fn start_containerd(
     binaries: &Binaries,
     pause_image: &Path,
 ) -> Result<u32> {
-    node::configure(dir, node, binaries)?;
+    node::configure(dir, node, &binaries.cni)?;
 
     // The anchor process holds the namespaces, and creates the file `anchored` once they are ready.
     let name = node.name();

@@ -1,6 +1,6 @@
-//! `cargo xtask cluster`: a Kubernetes cluster on this machine, for tests, without Docker, a
-//! registry or virtual machines. It consists of etcd, the control plane, and nodes with containerd,
-//! kubelet and kube-proxy.
+//! `cargo xtask cluster`: a Kubernetes cluster on this machine, for tests, without Docker or a
+//! registry. It consists of etcd, the control plane, and nodes with containerd, kubelet and
+//! kube-proxy. The nodes share this machine's kernel, except for an optional virtual machine.
 //!
 //! All its processes are in one cgroup, and the nodes' mounts in mount namespaces, so that `down`
 //! can remove all of it in any state. There is one cluster on a machine. It needs root.
@@ -19,6 +19,7 @@ mod network;
 mod node;
 mod processes;
 mod release;
+mod vm;
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -66,7 +67,7 @@ enum ClusterCommand {
     Down,
     /// Show processes and nodes
     Status,
-    /// Load image archives into all nodes
+    /// Load image archives into all nodes except the virtual machine
     LoadImage {
         #[arg(required = true)]
         files: Vec<PathBuf>,
@@ -99,6 +100,9 @@ enum ClusterCommand {
         /// Start metrics-server and KEDA, which the ignored tests need
         #[arg(long)]
         autoscalers: bool,
+        /// Add the node `node-vm`: Debian in QEMU, with systemd, only cgroup v2, and AppArmor
+        #[arg(long, conflicts_with = "autoscalers")]
+        vm: bool,
         /// Load this image archive, and build no image
         #[arg(long = "image", value_name = "ARCHIVE")]
         archives: Vec<PathBuf>,
@@ -126,6 +130,7 @@ enum Addons {
     None,
     MetricsServer,
     MetricsServerAndKeda,
+    Vm,
 }
 
 /// The origin of the images that tests run.
@@ -178,12 +183,17 @@ fn run(action: ClusterCommand) -> Result<bool> {
         ClusterCommand::Compare { comparison } => return compare(&dir, comparison),
         ClusterCommand::RunTests {
             autoscalers,
+            vm,
             archives,
             command,
         } => {
             let mut setup = TestSetup::default();
             if autoscalers {
                 setup.addons = Addons::MetricsServerAndKeda;
+            }
+            if vm {
+                setup.addons = Addons::Vm;
+                setup.nodes = 1;
             }
             if !archives.is_empty() {
                 setup.images = ImageSource::Archives(archives);
@@ -413,11 +423,19 @@ fn deploy_and_test(
     addons: Addons,
 ) -> Result<bool> {
     load_images(dir, images)?;
-    if addons != Addons::None {
-        autoscalers::start_metrics_server(dir)?;
-    }
-    if addons == Addons::MetricsServerAndKeda {
-        autoscalers::start_keda(dir)?;
+    match addons {
+        Addons::None => {}
+        Addons::MetricsServer => autoscalers::start_metrics_server(dir)?,
+        Addons::MetricsServerAndKeda => {
+            autoscalers::start_metrics_server(dir)?;
+            autoscalers::start_keda(dir)?;
+        }
+        Addons::Vm => {
+            let mut archives = image::build(&[ImageName::Pause], Build::Release)?;
+            archives.extend_from_slice(images);
+            lifecycle::start_vm(dir, &binaries::Binaries::install()?, &archives)?;
+            tests.env("SLIMFAAS_VM_SSH_CONFIG", vm::ssh_config(dir));
+        }
     }
 
     set_cluster_variables(dir, &mut tests)?;

@@ -88,9 +88,27 @@ END"
     ))
 }
 
+/// Returns the name of this machine's link to a further node.
+pub(crate) fn link(node: ClusterNode) -> String {
+    format!("sfnode{}", node.0)
+}
+
+/// Creates the TAP device of the virtual machine, which configures its own end.
+pub(crate) fn connect_vm() -> Result<()> {
+    let link = link(ClusterNode::VM);
+    let pods = ClusterNode::VM.pod_network();
+    let address = ClusterNode::VM.address();
+
+    shell(&format!(
+        "ip tuntap add {link} mode tap
+ip link set {link} master sfnodes up
+ip route add {pods} via {address}"
+    ))
+}
+
 /// Connects a further node, whose network namespace process `anchor` holds.
 pub(crate) fn connect(node: ClusterNode, anchor: u32) -> Result<()> {
-    let link = format!("sfnode{}", node.0);
+    let link = link(node);
     let pods = node.pod_network();
     let address = node.address();
     let inside = format!("nsenter --target {anchor} --net -- ip");

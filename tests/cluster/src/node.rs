@@ -92,9 +92,9 @@ fn inside(anchor: u32, command: impl IntoIterator<Item = String>) -> Vec<String>
 }
 
 /// Writes the configuration of the node's processes.
-pub(crate) fn configure(dir: &ClusterDir, node: ClusterNode, binaries: &Binaries) -> Result<()> {
+pub(crate) fn configure(dir: &ClusterDir, node: ClusterNode, cni_plugins: &Path) -> Result<()> {
     let files = [
-        ("containerd.toml", containerd_config(&binaries.cni)),
+        ("containerd.toml", containerd_config(node, cni_plugins)),
         ("cni/10-pods.conflist", network::pod_network_config(node)),
         ("kubelet.yaml", kubelet_config(dir, node)),
         // For pods that do not use the cluster's DNS. The machine's file may be a link into /run.
@@ -118,7 +118,7 @@ pub(crate) fn containerd(binaries: &Binaries) -> Vec<String> {
 }
 
 /// Returns containerd's configuration, with paths as seen from inside a node.
-fn containerd_config(cni_plugins: &Path) -> String {
+fn containerd_config(node: ClusterNode, cni_plugins: &Path) -> String {
     // The disabled plugins probe for file systems that are not used here, or create directories on
     // the machine.
     format!(
@@ -149,8 +149,9 @@ conf_dir = "{NODE_DIR}/cni"
 runtime_type = "io.containerd.runc.v2"
 
 [plugins."io.containerd.grpc.v1.cri".containerd.runtimes.runc.options]
-SystemdCgroup = false
+SystemdCgroup = {has_systemd}
 "#,
+        has_systemd = node == ClusterNode::VM,
         pause = image::PAUSE,
         plugins = cni_plugins.display(),
     )
@@ -172,6 +173,12 @@ pub(crate) fn kubelet(dir: &ClusterDir, node: ClusterNode, binaries: &Binaries) 
 
 /// Returns the configuration of a node's kubelet, which shares its machine with other nodes.
 fn kubelet_config(dir: &ClusterDir, node: ClusterNode) -> String {
+    let cgroup_driver = if node == ClusterNode::VM {
+        "systemd"
+    } else {
+        "cgroupfs"
+    };
+
     format!(
         "apiVersion: kubelet.config.k8s.io/v1beta1
 kind: KubeletConfiguration
@@ -185,7 +192,7 @@ authorization: {{ mode: Webhook }}
 tlsCertFile: '{certificate}'
 tlsPrivateKeyFile: '{key}'
 containerRuntimeEndpoint: unix:///run/containerd/containerd.sock
-cgroupDriver: cgroupfs
+cgroupDriver: {cgroup_driver}
 cgroupRoot: {pods_root}
 failCgroupV1: false
 failSwapOn: false

@@ -7,7 +7,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 
-use crate::packages::output;
+use crate::packages::{DEBIAN_KEYRING, debian_mirror, output};
 use crate::terminal::progress;
 use crate::tools;
 
@@ -32,7 +32,6 @@ const RELEASES: &[(&str, &str)] = &[
     ("trixie", "6.12"),
     ("trixie-backports", "6.18"),
 ];
-const KEYS: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
 
 /// Downloads missing kernels.
 pub(super) fn install() -> Result<()> {
@@ -95,14 +94,10 @@ fn configure_apt(work: &Path, release: &str) -> Result<()> {
         fs::create_dir_all(work.join(part))?;
     }
 
-    let sites = output(Command::new("apt-get").args(["indextargets", "--format", "$(SITE)"]))?;
-    let site = sites
-        .lines()
-        .find(|site| site.ends_with("/debian"))
-        .context("apt has no Debian mirror configured")?;
+    let site = debian_mirror()?;
     fs::write(
         work.join("list"),
-        format!("deb [signed-by={KEYS}] {site} {release} main\n"),
+        format!("deb [signed-by={DEBIAN_KEYRING}] {site} {release} main\n"),
     )?;
 
     let settings = format!(

@@ -85,6 +85,8 @@ enum SoakPart {
     Suites,
     /// The `#[ignore]` tests, against the `dist` build
     Ignored,
+    /// A node with systemd, only cgroup v2, and AppArmor, in a virtual machine; needs root
+    VmNode,
 }
 
 /// Runs the checks and tests that `options` select, and prints a summary. Returns whether
@@ -334,6 +336,11 @@ fn run_soak(steps: &Steps, targets: &Targets, parts: &[SoakPart]) -> Result<()> 
                 if let Some(gateway) = build_dist_once(steps, &dist_build) {
                     steps.run("ignored tests", |step| runner.run_ignored(step, gateway));
                 }
+            }
+            SoakPart::VmNode => {
+                steps.run("virtual machine node", |step| {
+                    runner.run_with_vm(step, &gateway_and_agent()?)
+                });
             }
         }
     }

@@ -20,6 +20,9 @@ use crate::debug_build::{self, Members};
 const BOTH_PATHS: &str = "binary(hostile) \
     | binary(loopback) & test(/smuggling|hosts::|slowness|failures|visibility|streaming|https/)";
 
+/// Tests that need a cluster with a virtual machine, as a nextest filterset.
+const VM_TESTS: &str = "test(/^e2e::vm_node::/)";
+
 /// Variables that lengthen tests for `--soak`.
 const SOAK: &[(&str, &str)] = &[
     ("SLIMFAAS_AGENT_OUTAGE_SECONDS", "300"),
@@ -119,14 +122,23 @@ impl SuiteRunner {
         step.tests(&mut on_a_cluster(step, &tests, &[])?)
     }
 
-    /// Runs the `#[ignore]` tests of the whole workspace at the lengths of [`SOAK`].
+    /// Runs the `#[ignore]` tests of the workspace, except [`VM_TESTS`], at the lengths of [`SOAK`].
     pub(super) fn run_ignored(&self, step: &Step, gateway: &Path) -> Result<()> {
-        let tests = self.soak(gateway, "--run-ignored=only");
+        let mut tests = self.soak(gateway, "--run-ignored=only");
+        tests.arg(format!("--filterset=not {VM_TESTS}"));
         step.tests(&mut on_a_cluster(
             step,
             &tests,
             &["--autoscalers".to_owned()],
         )?)
+    }
+
+    /// Runs [`VM_TESTS`] on a cluster whose second node is a virtual machine.
+    pub(super) fn run_with_vm(&self, step: &Step, gateway: &Path) -> Result<()> {
+        let mut tests = self.soak(gateway, "--run-ignored=only");
+        tests.args(["--test", E2E, "--filterset", VM_TESTS]);
+        provide_connector(step, &mut tests)?;
+        step.tests(&mut on_a_cluster(step, &tests, &["--vm".to_owned()])?)
     }
 
     fn soak(&self, gateway: &Path, selection: &str) -> Command {

@@ -30,13 +30,13 @@ mod e2e {
     mod applications;
     mod asynchronous;
     mod bad_manifests;
+    mod cluster_test;
     mod cold_starts;
     mod commands;
     mod custom_kinds;
     mod dependencies;
     mod disruptions;
     mod events;
-    mod examples;
     mod failed_starts;
     mod flood;
     mod freezing;
@@ -62,6 +62,7 @@ mod e2e {
     mod service_urls;
     mod services;
     mod tenants;
+    mod vm_node;
     mod volumes;
     mod walkthrough;
 }

@@ -12,7 +12,7 @@ use slimfaas_tests::require::skip_or_fail;
 use super::cluster::{Cluster, ClusterAccess, TIMEOUT, wait};
 
 /// Namespace of the agents. It outlives the tests, so that none waits for its deletion.
-const NAMESPACE: &str = "slimfaas-system";
+const NAMESPACE: &str = "slimfaas-agents";
 /// Admits connections to unclassified pods. Otherwise, a test that stops agents would cut off other
 /// tests' new pods.
 pub(super) const NO_HOLD: &str = "holdSeconds=0";

@@ -16,6 +16,7 @@ fn the_agents_get_a_privileged_namespace_apart_from_the_gateway() -> Result<()> 
 
     let labels = &find(&all, "Namespace//slimfaas-agents")?["metadata"]["labels"];
     assert_eq!(labels["pod-security.kubernetes.io/enforce"], "privileged");
+    assert_eq!(labels["slimfaas.io/served-by"], "none");
 
     let included = without_labels(all)?;
     let alone = objects(&renderer.for_agent().chart(AGENT_NAMESPACE, &[])?)?;

@@ -13,6 +13,8 @@ metadata:
     {{- include "slimfaas-agent.labels" $ | nindent 4 }}
     # Agents need capabilities and hostPath volumes. Run nothing else here: any pod could mount their keys.
     pod-security.kubernetes.io/enforce: privileged
+    # Keeps the gateway and its Jobs out, even if the Namespace gets SlimFaas/Group.
+    slimfaas.io/served-by: none
 {{- with $.Values.priorityClassName }}
 ---
 # GKE admits the system's priority classes outside kube-system only under a quota.

@@ -115,7 +115,8 @@ pub(super) async fn run(arguments: CheckArguments) -> Result<()> {
     if checks_cluster {
         ensure!(
             report.installations > 0,
-            "found no gateway; install one, or ask for permission to list StatefulSets"
+            "found no gateway for these objects; let their namespace opt in (--as-group previews \
+             that), install a gateway, or ask for permission to list StatefulSets"
         );
     }
     let failure_count = if arguments.strict {

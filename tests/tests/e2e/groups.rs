@@ -42,8 +42,8 @@ const LONG_WAKE_TIMEOUT: [&str; 2] = [
 #[test]
 fn applications_sleep_and_wake_as_groups() -> Result<()> {
     let scenarios = [
-        GroupScenario::new("grpc", servers::grpc_tiers_sleep_together)
-            .then_alone(servers::grpc_tiers_answer_the_first_request),
+        GroupScenario::new("grpc", servers::grpc_tiers_start)
+            .then_alone(servers::grpc_tiers_sleep_and_wake_together),
         GroupScenario::new("etcd", servers::etcd_wakes_with_three_members),
         GroupScenario::new("gitea", servers::gitea_wakes_by_ssh_and_http),
         GroupScenario::new("mongodb", servers::mongodb_sleeps)

@@ -7,12 +7,17 @@ use anyhow::{Result, ensure};
 use super::application::{Application, IDLE};
 use crate::e2e::cluster::{TIMEOUT, wait};
 
+pub(super) fn grpc_tiers_start(app: &Application<'_>) -> Result<()> {
+    app.deploy(&[include_str!("manifests/tiers.yaml")])?;
+    app.wait_serving("/")
+}
+
 /// The tiers keep their channels open.
-pub(super) fn grpc_tiers_sleep_together(app: &Application<'_>) -> Result<()> {
-    // Much longer than the stop of a tier, even on a busy machine.
+pub(super) fn grpc_tiers_sleep_and_wake_together(app: &Application<'_>) -> Result<()> {
+    // Much longer than the stop of a tier, unless 40 other pods start meanwhile.
     const TIERS_IDLE: Duration = Duration::from_secs(30);
 
-    let replicas = app.deploy(&[include_str!("manifests/tiers.yaml")])?;
+    let replicas = app.replicas()?;
     app.wait_serving("/")?;
     app.form_group(TIERS_IDLE)?;
 
@@ -23,11 +28,13 @@ pub(super) fn grpc_tiers_sleep_together(app: &Application<'_>) -> Result<()> {
     let spread = first_stop.elapsed();
     app.report(format_args!("all tiers reached zero within {spread:.1?}"));
     ensure!(spread < 3 * TIERS_IDLE, "the tiers have separate timeouts");
-    app.wait_asleep()
+
+    app.wait_asleep()?;
+    grpc_tiers_answer_the_first_request(app)
 }
 
 /// Each call between the tiers has a deadline of 3 s.
-pub(super) fn grpc_tiers_answer_the_first_request(app: &Application<'_>) -> Result<()> {
+fn grpc_tiers_answer_the_first_request(app: &Application<'_>) -> Result<()> {
     for _ in 0..20 {
         let trace = app.get("/")?;
         ensure!(trace == "checkout cart catalog currency", "{trace}");

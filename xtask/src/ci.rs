@@ -5,6 +5,7 @@ use std::process::Command;
 use std::time::Instant;
 
 use anyhow::{Context, Result};
+use xtask::binaries::gateway_and_agent;
 use xtask::terminal::line;
 use xtask::{ebpf, tools};
 
@@ -26,6 +27,15 @@ pub(crate) fn install_tools() -> Result<()> {
 
 /// Returns whether everything passed.
 pub(crate) fn run() -> Result<bool> {
+    std::thread::scope(|scope| {
+        // The release build needs no tool, so it uses the CPUs while the tools download. Its step in
+        // `test --all` waits for Cargo's lock, and then reports any error.
+        scope.spawn(gateway_and_agent);
+        install_and_test()
+    })
+}
+
+fn install_and_test() -> Result<bool> {
     let start = Instant::now();
     install_tools()?;
     line(&format!(

@@ -13,6 +13,7 @@ mod suites;
 mod targets;
 
 use std::cell::OnceCell;
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -33,14 +34,17 @@ use self::targets::{LOOPBACK, SIMULATION, SUITES, Targets};
 use crate::debug_build::{self, Members};
 use crate::tidy;
 
-/// Simulated clusters by default, with `--all` and with `--soak`. Each takes about 2.5 s of CPU
-/// time.
-const QUICK_SEEDS: &str = "6";
-const ALL_SEEDS: &str = "80";
+/// The seeds of simulated clusters: those of every run, and those that `--all` adds. Each takes a
+/// few seconds of CPU time.
+const QUICK_SEEDS: RangeInclusive<u32> = 1..=6;
+const FURTHER_SEEDS: RangeInclusive<u32> = 7..=80;
+/// The same for simulated groups. Each takes less than a second of CPU time.
+const QUICK_SLEEP_SEEDS: RangeInclusive<u32> = 1..=20;
+const FURTHER_SLEEP_SEEDS: RangeInclusive<u32> = 21..=120;
+/// The number of seeds of each simulation with `--soak`.
 const SOAK_SEEDS: &str = "2000";
-/// Simulated groups by default and with `--all`. Each takes about 0.3 s of CPU time.
-const QUICK_SLEEP_SEEDS: &str = "20";
-const ALL_SLEEP_SEEDS: &str = "120";
+/// The binary that simulates clusters.
+const SIM: &str = "slimfaas-sim";
 /// The binary that simulates groups.
 const SLEEP_SIM: &str = "slimfaas-sleep-sim";
 /// Upper limit for the instructions per call of the release build, with 3 % to spare. Lower it
@@ -162,7 +166,7 @@ fn test_debug_build(steps: &Steps, targets: &Targets) -> Option<()> {
 
         steps.run("build of the other tests", |step| match members {
             Members::Default => {
-                let simulations = ["--bin=slimfaas-sim", "--bin", SLEEP_SIM];
+                let simulations = ["--bin", SIM, "--bin", SLEEP_SIM];
                 step.check(&mut debug_build::build(members, &simulations))?;
                 step.check(unit_tests(targets).arg("--no-run"))
             }
@@ -171,7 +175,8 @@ fn test_debug_build(steps: &Steps, targets: &Targets) -> Option<()> {
 
         scope.spawn(|| {
             steps.run("simulation", |step| {
-                simulate(step, QUICK_SEEDS, QUICK_SLEEP_SEEDS)
+                simulate(step, SIM, QUICK_SEEDS)?;
+                simulate(step, SLEEP_SIM, QUICK_SLEEP_SEEDS)
             })
         });
         steps.run("unit tests", |step| run_unit_tests(step, targets));
@@ -253,14 +258,17 @@ fn count_instructions(step: &Step, gateway: &Path) -> Result<()> {
     step.check(bench.env(BINARY, gateway))
 }
 
-fn simulate(step: &Step, store_seeds: &str, sleep_seeds: &str) -> Result<()> {
-    step.check(Command::new(debug_build::binary("slimfaas-sim")).args(["--seeds", store_seeds]))?;
-    step.check(Command::new(debug_build::binary(SLEEP_SIM)).args(["--seeds", sleep_seeds]))
+fn simulate(step: &Step, binary: &str, seeds: RangeInclusive<u32>) -> Result<()> {
+    let mut command = Command::new(debug_build::binary(binary));
+    command.arg(format!("--seed={}", seeds.start()));
+    command.arg(format!("--seeds={}", seeds.count()));
+    step.check(&mut command)
 }
 
 fn long_simulation(step: &Step) -> Result<()> {
     step.tests(cargo_test(Members::All).args(["--test", SIMULATION]))?;
-    simulate(step, ALL_SEEDS, ALL_SLEEP_SEEDS)
+    simulate(step, SIM, FURTHER_SEEDS)?;
+    simulate(step, SLEEP_SIM, FURTHER_SLEEP_SEEDS)
 }
 
 /// Builds the entry points of libFuzzer, which only `--soak` runs.
@@ -412,7 +420,7 @@ pub(crate) fn sleep_simulation() -> Result<Command> {
 
 /// Returns the command of `cargo xtask sim`: the simulation, optimized for many seeds.
 pub(crate) fn simulation() -> Command {
-    cargo(&["run", "--profile", "sim", "--package", "slimfaas-sim", "--"])
+    cargo(&["run", "--profile", "sim", "--package", SIM, "--"])
 }
 
 fn deny(step: &Step, checks: &[&str]) -> Result<()> {

@@ -16,7 +16,7 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 /// Poll interval for readiness and for the end of processes.
 const POLL: Duration = Duration::from_millis(10);
 /// Delay between SIGTERM and SIGKILL, in which the gateway drains.
-const GRACE_PERIOD: Duration = Duration::from_secs(5);
+const GRACE_PERIOD: Duration = Duration::from_secs(30);
 
 /// A running process; dropping it ends it.
 pub(crate) struct BenchProcess {

@@ -223,7 +223,10 @@ pub(crate) fn run(options: &QueueOptions) -> Result<()> {
             })?;
             cases.extend(table_cases);
         }
-        // Stop the servers, so that they do not disturb the timing of single calls.
+
+        // Stop the servers, so that they do not disturb the timing of single calls. A gateway would
+        // wait for its deliveries to the function.
+        drop(silent_function);
         drop(targets);
 
         report_single_calls(options, &binaries, scratch.path(), nodes, &sync_millis)?;

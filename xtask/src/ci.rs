@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use anyhow::{Context, Result};
 use xtask::binaries::gateway_and_agent;
-use xtask::terminal::line;
+use xtask::terminal::{failure, line};
 use xtask::{ebpf, tools};
 
 use crate::test;
@@ -28,8 +28,8 @@ pub(crate) fn install_tools() -> Result<()> {
 /// Returns whether everything passed.
 pub(crate) fn run() -> Result<bool> {
     std::thread::scope(|scope| {
-        // The release build needs no tool, so it uses the CPUs while the tools download. Its step in
-        // `test --all` waits for Cargo's lock, and then reports any error.
+        // The release build uses the CPUs while the tools download. Its step in `test --all` waits
+        // for Cargo's lock, repeats what has failed here, and reports the result.
         scope.spawn(gateway_and_agent);
         install_and_test()
     })
@@ -37,7 +37,11 @@ pub(crate) fn run() -> Result<bool> {
 
 fn install_and_test() -> Result<bool> {
     let start = Instant::now();
-    install_tools()?;
+    if let Err(error) = install_tools() {
+        // A returned error would appear only after the release build.
+        failure(&format!("{error:#}"));
+        return Ok(false);
+    }
     line(&format!(
         "installed the tools in {} s",
         start.elapsed().as_secs()

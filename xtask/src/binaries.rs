@@ -21,6 +21,15 @@ pub enum Build {
     Dist,
 }
 
+impl Build {
+    fn cargo_profile(self) -> &'static str {
+        match self {
+            Self::Release => "release",
+            Self::Dist => dist::DIST,
+        }
+    }
+}
+
 /// Returns the gateway that [`BINARY`] names, or builds one.
 pub fn gateway_binary(build: Build) -> Result<PathBuf> {
     let Some(named) = path_variable(BINARY) else {
@@ -42,19 +51,31 @@ pub fn gateway_and_agent() -> Result<PathBuf> {
     }
 }
 
-/// Builds the gateway, the agent and the Kafka connector for another architecture than this
-/// machine's, and returns their directory. A PGO profile fits only the architecture that recorded
-/// it, so none is used.
-pub fn cross_compile(build: Build, architecture: Architecture) -> Result<PathBuf> {
-    let profile = match build {
-        Build::Release => "release",
-        Build::Dist => dist::DIST,
-    };
+/// Builds the gateway, the agent and the Kafka connector for a release, and returns their
+/// directory. It uses neither a binary that a variable names, nor an earlier PGO profile.
+pub fn build_all(build: Build, architecture: Architecture) -> Result<PathBuf> {
+    let profile = build.cargo_profile();
 
-    let mut command = optimized_build(profile, &ALL, "");
-    architecture.select(&mut command);
-    run(&mut command)?;
-    Ok(target_dir().join(architecture.rust_target()).join(profile))
+    // A PGO profile fits only the architecture that recorded it.
+    if architecture != Architecture::HOST {
+        let mut command = optimized_build(profile, &ALL, "");
+        architecture.select(&mut command);
+        run(&mut command)?;
+        return Ok(target_dir().join(architecture.rust_target()).join(profile));
+    }
+
+    match build {
+        Build::Release => {
+            build_optimized(profile, &ALL, "")?;
+        }
+        Build::Dist => {
+            let [gateway, others @ ..] = ALL;
+            dist::discard_profile()?;
+            dist::build(gateway)?;
+            build_optimized(profile, &others, "")?;
+        }
+    }
+    Ok(target_dir().join(profile))
 }
 
 /// Returns the agent beside the gateway that [`BINARY`] names, or builds one.

@@ -36,11 +36,20 @@ pub struct DistOptions {
 
 /// Builds the requested binaries and prints their paths.
 pub fn run_command(options: &DistOptions) -> Result<()> {
-    if options.train && profile_file().is_file() {
-        std::fs::remove_file(profile_file())?;
+    if options.train {
+        discard_profile()?;
     }
     for binary in &options.binaries {
         line(&build(binary)?.display().to_string());
+    }
+    Ok(())
+}
+
+/// Makes the next build of the gateway record a new PGO profile.
+pub(crate) fn discard_profile() -> Result<()> {
+    let profile = profile_file();
+    if profile.is_file() {
+        std::fs::remove_file(profile)?;
     }
     Ok(())
 }
@@ -105,8 +114,8 @@ fn train(profile: &Path) -> Result<()> {
 
     let gateway = build_instrumented_gateway(dir)?;
 
-    // LLVM expands `%p` to the process id and `%m` to the binary's signature.
-    let counts_pattern = counts_dir.join("%p-%m.profraw");
+    // LLVM expands `%p` to the process id. With `%m`, a killed gateway would leave no file.
+    let counts_pattern = counts_dir.join("%p.profraw");
     for load in TRAINING {
         progress(&format!("profiling: bench {load}"));
         let mut bench = run_package("slimfaas-bench");
@@ -114,14 +123,30 @@ fn train(profile: &Path) -> Result<()> {
             .args(load.split(' '))
             .env(BINARY, &gateway)
             .env("LLVM_PROFILE_FILE", &counts_pattern);
-        run(&mut bench)?;
+        // The queue's benchmark needs a disk, and `/tmp` may be a tmpfs.
+        run(bench.env("TMPDIR", dir))?;
     }
+    check_counts(&counts_dir)?;
 
     run(Command::new(llvm_profdata)
         .arg("merge")
         .arg("--output")
         .arg(profile)
         .arg(&counts_dir))
+}
+
+/// Fails if a gateway was killed before it wrote its counts, which leaves an empty file in `dir`.
+/// The compiler would take the code that it ran for unused.
+fn check_counts(dir: &Path) -> Result<()> {
+    for entry in std::fs::read_dir(dir)? {
+        let entry = entry?;
+        ensure!(
+            entry.metadata()?.len() > 0,
+            "{} is empty: a gateway did not exit in time; try again on a quiet machine",
+            entry.path().display()
+        );
+    }
+    Ok(())
 }
 
 /// Builds a gateway that counts its branches, and moves it into `dir`.

@@ -14,7 +14,7 @@ use anyhow::{Context, Result, bail};
 use clap::ValueEnum;
 use serde_json::json;
 use xtask::architecture::Architecture;
-use xtask::binaries::{Build, agent_binary, connector_binary, cross_compile, gateway_binary};
+use xtask::binaries::{Build, agent_binary, build_all, connector_binary, gateway_binary};
 use xtask::cargo::{repository, target_dir};
 use xtask::ebpf;
 use xtask::packages::{output, run};
@@ -125,7 +125,7 @@ pub(crate) fn build_for_tests(profile: Build) -> Result<TestImages> {
 
 /// Builds images for this machine with the tag `dev`; returns their archives.
 pub(crate) fn build(names: &[ImageName], profile: Build) -> Result<Vec<PathBuf>> {
-    let contents = ImageContents::build(names, profile, Architecture::HOST)?;
+    let contents = ImageContents::for_this_machine(names, profile)?;
     build_into(names, &contents, &target_dir().join("images"), |name| {
         format!("{name}:dev")
     })
@@ -147,7 +147,7 @@ pub(crate) fn build_into(
     // One layer for all images, so that a node stores it once.
     let mut base_layers = Vec::new();
     if names.iter().any(|name| name.needs_base_layer()) {
-        base_layers.push(base_layer(scratch, &contents.base_libraries)?);
+        base_layers.push(base_layer(scratch, &contents.base_libraries()?)?);
     }
 
     let mut archives = Vec::new();
@@ -175,51 +175,48 @@ pub(crate) struct ImageContents {
     gateway: Option<PathBuf>,
     agent: Option<PathBuf>,
     connector: Option<PathBuf>,
-    /// Shared libraries of the gateway and the agent.
-    base_libraries: BTreeSet<String>,
 }
 
 impl ImageContents {
-    pub(crate) fn build(
-        names: &[ImageName],
-        profile: Build,
-        architecture: Architecture,
-    ) -> Result<Self> {
-        let mut contents = Self {
+    /// Builds the binaries of all images.
+    pub(crate) fn for_release(profile: Build, architecture: Architecture) -> Result<Self> {
+        let dir = build_all(profile, architecture)?;
+        Ok(Self {
             architecture,
+            gateway: Some(dir.join(ImageName::Gateway.name())),
+            agent: Some(dir.join(ImageName::Agent.name())),
+            connector: Some(dir.join(ImageName::Kafka.name())),
+        })
+    }
+
+    /// Finds or builds the binaries that these images need.
+    fn for_this_machine(names: &[ImageName], profile: Build) -> Result<Self> {
+        let mut contents = Self {
+            architecture: Architecture::HOST,
             gateway: None,
             agent: None,
             connector: None,
-            base_libraries: BTreeSet::new(),
         };
-        if architecture == Architecture::HOST {
-            contents.compile(names, profile)?;
-        } else {
-            let dir = cross_compile(profile, architecture)?;
-            contents.gateway = Some(dir.join(ImageName::Gateway.name()));
-            contents.agent = Some(dir.join(ImageName::Agent.name()));
-            contents.connector = Some(dir.join(ImageName::Kafka.name()));
-        }
 
-        for binary in contents.gateway.iter().chain(&contents.agent) {
-            let libraries = libraries_of(binary, architecture)?;
-            contents.base_libraries.extend(libraries);
+        if names.contains(&ImageName::Gateway) || names.contains(&ImageName::Example) {
+            contents.gateway = Some(gateway_binary(profile)?);
+        }
+        if names.contains(&ImageName::Agent) {
+            contents.agent = Some(agent_binary(profile)?);
+        }
+        if names.contains(&ImageName::Kafka) {
+            contents.connector = Some(connector_binary(profile)?);
         }
         Ok(contents)
     }
 
-    /// Builds the binaries that these images need, for this machine.
-    fn compile(&mut self, names: &[ImageName], profile: Build) -> Result<()> {
-        if names.contains(&ImageName::Gateway) || names.contains(&ImageName::Example) {
-            self.gateway = Some(gateway_binary(profile)?);
+    /// Returns the shared libraries of the gateway and the agent.
+    fn base_libraries(&self) -> Result<BTreeSet<String>> {
+        let mut libraries = BTreeSet::new();
+        for binary in self.gateway.iter().chain(&self.agent) {
+            libraries.extend(libraries_of(binary, self.architecture)?);
         }
-        if names.contains(&ImageName::Agent) {
-            self.agent = Some(agent_binary(profile)?);
-        }
-        if names.contains(&ImageName::Kafka) {
-            self.connector = Some(connector_binary(profile)?);
-        }
-        Ok(())
+        Ok(libraries)
     }
 
     /// Copies the gateway to the file `to`, without debug information.
@@ -248,7 +245,7 @@ impl ImageContents {
                 self.strip(self.connector.as_ref(), &binary)?;
                 // Only this binary needs OpenSSL.
                 let libraries = libraries_of(&binary, self.architecture)?;
-                for file in libraries.difference(&self.base_libraries) {
+                for file in libraries.difference(&self.base_libraries()?) {
                     copy(Path::new(file), &below(root, file), EXECUTABLE)?;
                 }
             }

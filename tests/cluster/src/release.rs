@@ -10,6 +10,7 @@ use clap::Args;
 use xtask::architecture::Architecture;
 use xtask::binaries::Build;
 use xtask::cargo::{in_repository, repository, target_dir};
+use xtask::ebpf;
 use xtask::packages::{output, run};
 use xtask::terminal::{line, progress};
 use xtask::tools::ensure_prebuilt;
@@ -63,14 +64,12 @@ pub(crate) struct ReleaseOptions {
 
 pub(crate) fn build(options: &ReleaseOptions) -> Result<()> {
     // A missing tool should fail now, not after the first long build.
-    for architecture in Architecture::ALL {
-        architecture.install_cross_tools()?;
-    }
+    prepare_tools()?;
 
     let release = ReleaseBuilder::new(options)?;
     for architecture in Architecture::ALL {
         progress(&format!("building for {}", architecture.name()));
-        let contents = ImageContents::build(&IMAGES, release.profile, architecture)?;
+        let contents = ImageContents::for_release(release.profile, architecture)?;
         release.build_images(&contents, architecture)?;
         release.pack_binary(&contents, architecture)?;
     }
@@ -95,6 +94,24 @@ pub(crate) fn build(options: &ReleaseOptions) -> Result<()> {
         }
         release.push_charts()?;
     }
+    Ok(())
+}
+
+/// Installs or checks the compilers, libraries and programs that a release needs.
+fn prepare_tools() -> Result<()> {
+    for architecture in Architecture::ALL {
+        architecture.install_cross_tools()?;
+    }
+    for name in ["crane", "helm", "kubectl", "mdbook", "syft"] {
+        ensure_prebuilt(name)?;
+    }
+
+    // Without libcurl, the connector would still compile, but lack OAuth.
+    run(Command::new("pkg-config").args(["--exists", "openssl", "libcurl"])).context(
+        "the Kafka connector needs the headers of OpenSSL and libcurl: run cargo xtask tools as root",
+    )?;
+
+    ebpf::build()?;
     Ok(())
 }
 

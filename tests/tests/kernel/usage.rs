@@ -121,6 +121,8 @@ fn connections_that_are_older_than_the_membership_keep_their_state() {
         node.setup.api.install("faas", &["faas"]);
         let mut idle = Conversation::new(&node, "faas/web", "edge/envoy")?;
         let mut session = Conversation::new(&node, "faas/web", "tools/psql")?;
+        // The connections begin before the agent knows that the namespace is served.
+        node.setup.api.fail_requests(Some("subjectaccessreviews"));
         let _agent = node.setup.start_agent_with(&[])?;
         idle.open(POD)?;
         idle.ask(VISIT)?;
@@ -129,6 +131,7 @@ fn connections_that_are_older_than_the_membership_keep_their_state() {
         session.ask("select 1;")?;
         session.answer("1")?;
 
+        node.setup.api.fail_requests(None);
         node.setup
             .annotate_namespace("faas", &json!({"SlimFaas/Group": "staging"}));
 

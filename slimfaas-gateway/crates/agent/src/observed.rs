@@ -288,9 +288,13 @@ impl ObservedState {
     }
 
     /// Returns the cgroups of the local pods that can join a group in a served namespace.
+    ///
+    /// A namespace counts until its first review, or a restarted agent would miss the sessions that
+    /// begin meanwhile.
     pub(crate) fn group_candidates(&self) -> impl Iterator<Item = &PodCgroup> {
         self.local_pods()
-            .filter(|(pod, _)| pod.inherits_group && self.authority.is_served(&pod.owner.namespace))
+            .filter(|(pod, _)| pod.inherits_group)
+            .filter(|(pod, _)| self.authority.may_be_served(&pod.owner.namespace))
             .filter_map(|(_, cgroup)| cgroup)
     }
 

@@ -855,9 +855,12 @@ impl AuthorityCache {
             .map(|declaration| &declaration.installation)
     }
 
-    /// Returns whether any installation has authority over a namespace.
-    pub(crate) fn is_served(&self, namespace: &str) -> bool {
-        self.authorized_installations(namespace).next().is_some()
+    /// Returns whether any installation has authority over a namespace, or its first reviews are
+    /// still to come.
+    pub(crate) fn may_be_served(&self, name: &str) -> bool {
+        self.namespaces.get(name).is_some_and(|namespace| {
+            !namespace.is_settled || namespace.has_review(&self.reviews, CachedReview::is_allowed)
+        })
     }
 
     /// Returns the tracked namespaces over which each installation has authority.

@@ -303,7 +303,7 @@ fn pods_of_all_nodes_follow_their_namespaces_group_except_gateways() {
 }
 
 #[test]
-fn a_declaration_without_authority_leaves_the_pods_of_a_namespace_alone() {
+fn a_denied_declaration_leaves_the_pods_of_a_namespace_alone() {
     for (result, candidates) in [(ReviewResult::Denied, 0), (ReviewResult::Allowed, 1)] {
         let mut observed = node();
         let mut change = installation();
@@ -318,7 +318,7 @@ fn a_declaration_without_authority_leaves_the_pods_of_a_namespace_alone() {
         web.inherits_group = true;
         assert_eq!(put(&mut observed, 10, web), PolicyImpact::Authority);
         plan(&mut observed);
-        assert_eq!(observed.group_candidates().count(), 0);
+        assert_eq!(observed.group_candidates().count(), 1, "before the review");
 
         let (at, request) = observed.authority.next_review().unwrap().clone();
         observed.authority.record(&request, result, at);

@@ -109,12 +109,25 @@ fn unfinished_uploads_are_evicted_and_deleted() -> Result<()> {
     let (backend, dir) = (Backend::start(|_| ok("done"))?, Scratch::new("store")?);
     let gateway = start(gateway(&backend, &dir).set("SlimFaas__Queue__Bytes", "4MiB"))?;
     let part = MIB + 100_000;
-    let begin = |_| begin(ATTACKER, &gateway, "/async-function/f/x", part + 1, part);
-    let mut attack = (0..3).map(begin).collect::<Result<Vec<_>>>()?;
     let used = || gateway.metric("slimfaas_budget_used", &[r#"budget="uploads""#]);
-    eventually("all is in use", LIMIT, || {
-        Ok((used()? >= 3 * part as u64).then_some(()))
-    })?;
+
+    // Grants are rounded up, so their sum does not show that each is complete. One that still grows
+    // would be refused instead of revoked.
+    let mut attack = Vec::new();
+    for _ in 0..3 {
+        let used_before = used()?;
+        attack.push(begin(
+            ATTACKER,
+            &gateway,
+            "/async-function/f/x",
+            part + 1,
+            part,
+        )?);
+        eventually("the upload has its grant", LIMIT, || {
+            Ok((used()? >= used_before + part as u64).then_some(()))
+        })?;
+    }
+
     check(post(OTHER, &gateway, "/async-function/g/x", MIB), 202);
     let revoked = || gateway.metric("slimfaas_budget_revoked_total", &[r#"budget="uploads""#]);
     assert_eq!(revoked()?, 1);

@@ -57,7 +57,7 @@ const TEST_EXECUTABLES_AT_ONCE: usize = 3;
 
 #[derive(Args)]
 pub(crate) struct TestOptions {
-    /// Run every check and suite, as CI does; takes about an hour on two cores after
+    /// Run every check and suite, as CI does; takes one to two hours on two cores after
     /// `cargo xtask tools`
     #[arg(long, conflicts_with_all = ["suites", "soak"])]
     all: bool,

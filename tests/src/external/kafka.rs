@@ -18,8 +18,8 @@ use crate::process::{Scratch, Server, Signal, run};
 use crate::{http1, metrics, tools};
 
 /// JVM options for short-lived processes, which spend more CPU time on optimizing and concurrent GC
-/// than they gain. Verifying Kafka's classes would take a further part of each start.
-const JVM_OPTIONS: &str = "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC -Xverify:none";
+/// than they gain.
+const JVM_OPTIONS: &str = "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC";
 /// Timeout for one of Kafka's tools, each of which starts a JVM.
 const TOOL_TIMEOUT: Duration = Duration::from_secs(120);
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);

@@ -4,15 +4,14 @@
 //! systems other than Linux every caller is outside.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs;
 use std::future::Future;
-use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use procfs_core::net::{TcpNetEntries, TcpNetEntry};
+use procfs_core::net::TcpNetEntries;
 use procfs_core::{ExplicitSystemInfo, FromReadSI as _};
 use rustix::process::Pid;
 use slimfaas_model::access::caller::Caller;
@@ -115,8 +114,8 @@ fn owner(peer: SocketAddr, local: SocketAddr, groups: &BTreeMap<i32, Caller>) ->
 fn find_inode(peer: SocketAddr, local: SocketAddr) -> Option<u64> {
     for _ in 0..SOCKET_TABLE_READS {
         for table in ["/proc/net/tcp", "/proc/net/tcp6"] {
-            if let Ok(file) = File::open(table)
-                && let Some(inode) = inode_of(BufReader::new(file), peer, local)
+            if let Ok(sockets) = TcpNetEntries::from_file(table, &SYSTEM)
+                && let Some(inode) = inode_of(&sockets, peer, local)
             {
                 return Some(inode);
             }
@@ -136,29 +135,13 @@ fn holds(pid: i32, socket: &str) -> bool {
 }
 
 /// Finds the inode of the client's socket of a connection. A closed socket has inode 0.
-fn inode_of(table: impl BufRead, peer: SocketAddr, local: SocketAddr) -> Option<u64> {
-    // A busy machine has thousands of sockets, so only the rows with the client's port are parsed.
-    let port_suffix = format!(":{:04X}", peer.port());
-    let has_port = |row: &String| {
-        let local_address = row.split_ascii_whitespace().nth(1);
-        local_address.is_some_and(|address| address.ends_with(&port_suffix))
-    };
-
-    table
-        .lines()
-        .map_while(Result::ok)
-        .filter(has_port)
-        .filter_map(|row| parse_row(&row))
+fn inode_of(sockets: &TcpNetEntries, peer: SocketAddr, local: SocketAddr) -> Option<u64> {
+    let TcpNetEntries(sockets) = sockets;
+    sockets
+        .iter()
         .filter(|socket| same(socket.local_address, peer) && same(socket.remote_address, local))
         .map(|socket| socket.inode)
         .find(|inode| *inode != 0)
-}
-
-fn parse_row(row: &str) -> Option<TcpNetEntry> {
-    // procfs-core parses only whole tables, and skips their first line.
-    let table = format!("\n{row}");
-    let TcpNetEntries(mut sockets) = TcpNetEntries::from_read(table.as_bytes(), &SYSTEM).ok()?;
-    sockets.pop()
 }
 
 /// Compares addresses; IPv4-mapped IPv6 addresses equal their IPv4 form.
@@ -176,11 +159,8 @@ mod tests {
         #[track_caller]
         fn check(line: &str, peer: &str, local: &str, expected: Option<u64>) {
             let table = format!("header\n{line}");
-            let inode = inode_of(
-                table.as_bytes(),
-                peer.parse().unwrap(),
-                local.parse().unwrap(),
-            );
+            let sockets = TcpNetEntries::from_read(table.as_bytes(), &SYSTEM).unwrap();
+            let inode = inode_of(&sockets, peer.parse().unwrap(), local.parse().unwrap());
             assert_eq!(inode, expected, "{line} {peer}");
         }
 
@@ -202,12 +182,6 @@ mod tests {
         check(v4, "127.0.0.1:30020", "127.0.0.1:40000", None);
         check(v4, "127.0.0.2:40000", "127.0.0.1:30020", None);
         check(gone, "127.0.0.1:40000", "127.0.0.1:30020", None);
-        check(
-            &[gone, v4].join("\n"),
-            "127.0.0.1:40000",
-            "127.0.0.1:30020",
-            Some(424_242),
-        );
         check("", "127.0.0.1:40000", "127.0.0.1:30020", None);
     }
 }

@@ -188,6 +188,17 @@ mod tests {
     use super::*;
 
     #[test]
+    fn rejects_the_counts_of_a_killed_gateway() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        std::fs::write(dir.path().join("1.profraw"), "counts").expect("a file");
+        check_counts(dir.path()).expect("all counts are there");
+
+        std::fs::write(dir.path().join("2.profraw"), "").expect("a file");
+        let error = check_counts(dir.path()).expect_err("one file is empty");
+        assert!(error.to_string().contains("2.profraw is empty"), "{error}");
+    }
+
+    #[test]
     fn a_profile_matches_only_symbols_with_the_same_hash() {
         let hottest = "Top 2 functions with the largest internal block counts:
   _ZN8httparse5parse17h0123456789abcdefE, max count = 900

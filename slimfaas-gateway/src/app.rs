@@ -52,7 +52,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 pub use crate::app::asynchronous::{AsynchronousError, open_offline_store};
 use crate::app::asynchronous::{QueueContext, QueueStorage, delivery_channels};
 use crate::app::budgets::Budgets;
-use crate::app::shutdown::{DrainSignals, Shutdown, Tasks};
+use crate::app::shutdown::{DrainSignals, EndpointRemoval, Shutdown, Tasks};
 use crate::app::source::FunctionSource;
 
 /// A gateway that is ready to run.
@@ -181,6 +181,8 @@ impl App {
             Err(failure) => {
                 // The process is restarted on the same volume, so its backlog is not at risk.
                 shutdown.backlog = None;
+                // The failed worker may be the one that follows the EndpointSlices.
+                shutdown.endpoint_removal = None;
                 // The first failure is the one to report.
                 let _ = shutdown.run(&failure.to_string(), tasks).await;
                 Err(failure)
@@ -273,6 +275,11 @@ impl Foundation {
             self.store()?,
             &self.source.registry,
         ))
+    }
+
+    fn endpoint_removal(&self) -> EndpointRemoval {
+        let is_endpoint = self.source.is_endpoint.clone();
+        EndpointRemoval::new(&self.config, self.source.grace_period, is_endpoint)
     }
 
     fn leadership(&self) -> Leadership {
@@ -444,6 +451,7 @@ impl Foundation {
         // These borrow all of `self`, whose fields are moved into the workers below.
         let backlog = self.backlog();
         let store = self.store();
+        let endpoint_removal = self.endpoint_removal();
 
         self.spawn_observers(tasks, signals);
         spawn_source(self.source, store, &self.readiness, tasks, signals);
@@ -472,6 +480,7 @@ impl Foundation {
             readiness: self.readiness,
             telemetry: self.telemetry,
             backlog,
+            endpoint_removal: Some(endpoint_removal),
             delay: self.config.drain_delay,
             timeout: self.config.drain_timeout,
         }

@@ -61,6 +61,7 @@ mod e2e {
     mod scaling;
     mod service_urls;
     mod services;
+    mod shutdown;
     mod tenants;
     mod vm_node;
     mod volumes;

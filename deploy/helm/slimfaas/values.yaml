@@ -136,9 +136,9 @@ resources:
   requests: {cpu: 100m, memory: 76Mi}
   limits: {memory: 256Mi}
 
-# Longer than the drain's delay (5 seconds) and timeout (30), the hand-over of large bodies of queued requests (15), and the
-# end of the store (up to 10) together.
-terminationGracePeriodSeconds: 75
+# Covers the removal from EndpointSlices (up to 30 seconds), the drain's delay (5) and timeout (30), and the hand-over of large
+# bodies of queued requests with the end of the store (30).
+terminationGracePeriodSeconds: 95
 
 # Lets only one gateway be evicted at a time.
 disruptionBudget:

@@ -18,9 +18,9 @@ spec:
       automountServiceAccountToken: true
       # Keeps Service environment variables from being read as options.
       enableServiceLinks: false
-      # Must exceed the shutdown time: 5 s of drain delay, 30 s for requests in flight, 15 s to transfer body files, and
-      # the shutdown of the store.
-      terminationGracePeriodSeconds: 75
+      # Must cover the shutdown time: 30 s to leave EndpointSlices, 5 s of drain delay, 30 s for requests in flight, and
+      # 30 s to transfer body files and stop the store.
+      terminationGracePeriodSeconds: 95
       securityContext:
         runAsNonRoot: true
         runAsUser: 65532

@@ -6,12 +6,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
+use slimfaas_config::Config;
 use slimfaas_dispatch::backlog::StoreBacklog;
+use slimfaas_platform::clock::{self, Instant};
 use slimfaas_platform::drain;
 use slimfaas_platform::readiness::{Readiness, ReadinessBlocker};
 use slimfaas_platform::workers::{RuntimeThread, Workers};
 use slimfaas_proxy::Gateway;
 use slimfaas_telemetry::Telemetry;
+use tokio::sync::watch;
+
+/// Part of the grace period that is kept for handing over body files and stopping the store.
+const STORE_MARGIN: Duration = Duration::from_secs(30);
 
 /// Shutdown timeout for workers to hand over body files, leave the cluster, and stop local
 /// processes.
@@ -113,7 +119,9 @@ pub(super) struct Shutdown {
     pub(super) readiness: Readiness,
     pub(super) telemetry: Telemetry,
     pub(super) backlog: Option<StoreBacklog>,
-    /// Time for which the gateway still accepts connections after `/ready` began to fail.
+    pub(super) endpoint_removal: Option<EndpointRemoval>,
+    /// Time for which the gateway still accepts connections once it is neither ready nor an
+    /// endpoint.
     pub(super) delay: Duration,
     /// Maximum wait for the requests in flight, and again for the workers.
     pub(super) timeout: Duration,
@@ -149,6 +157,7 @@ impl Shutdown {
     /// Runs the part of the shutdown during which the gateway still accepts connections.
     /// The borrow is exclusive because `Telemetry` is not `Sync`, and the future must be `Send`.
     async fn announce(&mut self) -> ReadinessBlocker {
+        let start = clock::now();
         if let Some(backlog) = &self.backlog {
             backlog.deliver_last_copy().await;
         }
@@ -156,6 +165,9 @@ impl Shutdown {
         // Load balancers must notice the shutdown before connections are refused.
         let unready = self.readiness.block("the process to end");
         self.gateway.shutdown.set();
+        if let Some(removal) = &mut self.endpoint_removal {
+            removal.wait(start).await;
+        }
         tokio::time::sleep(self.delay).await;
 
         // This is logged before the drain, which may last until SIGKILL.
@@ -164,5 +176,73 @@ impl Shutdown {
         }
 
         unready
+    }
+}
+
+/// The removal of this gateway from the Services of functions. The leader writes an EndpointSlice
+/// for each Service, so the time that it needs grows with their number.
+pub(super) struct EndpointRemoval {
+    is_endpoint: watch::Receiver<bool>,
+    /// The API server may be down, and a tenant can keep its own slices from changing.
+    timeout: Duration,
+}
+
+impl EndpointRemoval {
+    /// Gives the removal the part of the `grace_period` that the later steps leave over, up to the
+    /// drain timeout.
+    pub(super) fn new(
+        config: &Config,
+        grace_period: Option<Duration>,
+        is_endpoint: watch::Receiver<bool>,
+    ) -> Self {
+        let reserved = config.drain_delay + config.drain_timeout + STORE_MARGIN;
+        let spare = grace_period.unwrap_or_default().saturating_sub(reserved);
+        Self {
+            is_endpoint,
+            timeout: spare.min(config.drain_timeout),
+        }
+    }
+
+    /// Waits for the removal. The timeout counts from the `start` of the shutdown.
+    async fn wait(&mut self, start: Instant) {
+        let deadline = start + self.timeout;
+        let removal = self.is_endpoint.wait_for(|is_endpoint| !is_endpoint);
+
+        if tokio::time::timeout_at(deadline, removal).await.is_err() {
+            tracing::warn!(
+                timeout = ?self.timeout,
+                "timed out waiting for the removal from EndpointSlices; calls to Services may \
+                 fail (check the leader's log and terminationGracePeriodSeconds)"
+            );
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the seconds for which a gateway waits if it is never removed.
+    async fn longest_wait(grace_seconds: Option<u64>) -> u64 {
+        let config = Config {
+            drain_delay: Duration::from_secs(5),
+            drain_timeout: Duration::from_secs(30),
+            ..Config::default()
+        };
+        let grace_period = grace_seconds.map(Duration::from_secs);
+        let (_orchestrator, is_endpoint) = watch::channel(true);
+        let mut removal = EndpointRemoval::new(&config, grace_period, is_endpoint);
+
+        let start = clock::now();
+        removal.wait(start).await;
+        (clock::now() - start).as_secs()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_endpoint_removal_takes_no_time_from_later_steps() {
+        assert_eq!(longest_wait(Some(75)).await, 10);
+        assert_eq!(longest_wait(Some(3600)).await, 30);
+        assert_eq!(longest_wait(Some(30)).await, 0);
+        assert_eq!(longest_wait(None).await, 0);
     }
 }

@@ -50,6 +50,8 @@ pub struct FunctionSource {
     pub(crate) admin_token: Option<watch::Receiver<Arc<String>>>,
     /// Time from SIGTERM to SIGKILL, if known.
     pub(crate) grace_period: Option<Duration>,
+    /// Whether this gateway is an endpoint of any function's Service.
+    pub(crate) is_endpoint: watch::Receiver<bool>,
     /// Runs until the signal, then stops what the orchestrator started. The process is not ready
     /// until the functions are known.
     pub worker: OrchestratorWorker,
@@ -173,6 +175,7 @@ fn local_source(
         store_record: None,
         admin_token: None,
         grace_period: None,
+        is_endpoint: always(false),
         worker: Box::new(move |_readiness, end| Box::pin(run_local(node, running, end))),
         orchestrator: Arc::<LocalOrchestrator>::clone(orchestrator),
     }
@@ -243,6 +246,7 @@ pub fn fixed(text: &str, config: &Config) -> Result<(FunctionSource, Vec<Problem
         store_record: None,
         admin_token: None,
         grace_period: None,
+        is_endpoint: always(false),
         worker: Box::new(|_readiness, end| Box::pin(resolve_peers(nodes, end))),
     };
     Ok((source, functions.warnings))
@@ -335,6 +339,7 @@ pub async fn kubernetes(config: &mut Config) -> Result<FunctionSource, Kubernete
         store_record: Some(orchestrator.led_store()),
         admin_token: kubernetes_admin_token(&orchestrator, config),
         grace_period,
+        is_endpoint: orchestrator.is_endpoint(),
         worker: kubernetes_worker(Arc::clone(&orchestrator)),
         orchestrator,
     })

@@ -109,7 +109,7 @@ pub struct Config {
     pub peer: PeerConfig,
     /// Settings for OTLP export.
     pub otlp: otlp::Otlp,
-    /// Time for which connections are still accepted after SIGTERM, while load balancers remove
+    /// Time for which a stopping gateway still accepts connections, while load balancers remove
     /// this process.
     pub drain_delay: Duration,
     /// Time after the drain delay until in-flight requests are aborted.

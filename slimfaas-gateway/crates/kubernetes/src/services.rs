@@ -40,6 +40,7 @@ use slimfaas_model::service::{FunctionServices, StopBlocker};
 use slimfaas_orchestrator::ScaleError;
 use slimfaas_platform::clock::{Instant, Tick};
 use slimfaas_platform::readiness::ReadinessBlocker;
+use slimfaas_platform::workers::send_if_changed;
 use slimfaas_platform::{clock, drain};
 use slimfaas_registry::decision::RequestHold;
 use slimfaas_registry::view::Function;
@@ -49,6 +50,7 @@ use self::own_nodes::OwnNodes;
 use self::owner::SliceOwner;
 use self::ports::PortPool;
 use crate::first_lists::FirstLists;
+use crate::index::Index;
 use crate::index::addresses::FunctionAddresses;
 use crate::index::gateways::{ReadyGateways, ready_gateways};
 use crate::state::KubeOrchestrator;
@@ -116,6 +118,7 @@ pub(crate) async fn run(
         let start_time = worker.lists.start_time(&own_namespace);
         if readiness_blocker.is_none() || start_time.is_some_and(|time| time <= clock::now()) {
             worker.reconcile_due();
+            worker.publish_is_endpoint();
             drop(readiness_blocker.take());
         }
 
@@ -237,23 +240,38 @@ impl SwitchWorker {
         self.due.insert(id);
     }
 
+    /// Returns the slices of the served namespaces. Any other may be forged.
+    fn served_slices<'a>(&'a self, index: &'a Index) -> impl Iterator<Item = &'a ServiceSlice> {
+        self.functions
+            .iter()
+            .filter(|(id, _)| !index.namespaces.is_foreign(&id.namespace))
+            .flat_map(|(_, state)| state.slices.values())
+    }
+
     fn publish_ports(&self) {
         let Some(range) = &self.kube.options.service_ports else {
             return;
         };
 
-        // A slice in a namespace that is not served may be forged.
         let index = self.kube.index();
-        let slices = self
-            .functions
-            .iter()
-            .filter(|(id, _)| !index.namespaces.is_foreign(&id.namespace))
-            .flat_map(|(_, state)| state.slices.values());
+        let slices = self.served_slices(&index);
 
         let registry = &self.kube.registry;
         let mut ports = slice::port_owners(slices, &registry.service_ports().borrow());
         ports.retain(|port, _| range.contains(port));
         registry.set_service_ports(ports);
+    }
+
+    /// Tells the shutdown whether a Service can still send connections to this gateway.
+    fn publish_is_endpoint(&self) {
+        let index = self.kube.index();
+        let own_addresses = self.kube.this_gateway().addresses(&index.pods);
+
+        let is_endpoint = self
+            .served_slices(&index)
+            .flat_map(|slice| &slice.endpoints)
+            .any(|endpoint| own_addresses.contains(&endpoint.address));
+        send_if_changed(&self.kube.is_endpoint, is_endpoint);
     }
 
     fn finish_write(&mut self, finished: FinishedWrite<FunctionId, Vec<ServiceSlice>>) {

@@ -119,6 +119,7 @@ pub struct KubeOrchestrator {
     pub(crate) is_synced: watch::Sender<bool>,
     pub(crate) is_leader: watch::Sender<bool>,
     pub(crate) is_only_gateway: watch::Sender<bool>,
+    pub(crate) is_endpoint: watch::Sender<bool>,
 }
 
 impl KubeOrchestrator {
@@ -174,6 +175,7 @@ impl KubeOrchestrator {
             is_leader: watch::Sender::new(false),
             // Matches the empty list of `peers`.
             is_only_gateway: watch::Sender::new(true),
+            is_endpoint: watch::Sender::new(false),
         })
     }
 
@@ -247,6 +249,11 @@ impl KubeOrchestrator {
     /// Subscribes to whether this gateway has no peers.
     pub fn is_alone(&self) -> watch::Receiver<bool> {
         self.is_only_gateway.subscribe()
+    }
+
+    /// Subscribes to whether this gateway is in an EndpointSlice of any function's Service.
+    pub fn is_endpoint(&self) -> watch::Receiver<bool> {
+        self.is_endpoint.subscribe()
     }
 
     pub(crate) fn index(&self) -> MutexGuard<'_, Index> {

@@ -826,6 +826,8 @@ impl KubeWorker {
     /// Publishes what follows from the pods of gateways and jobs.
     fn publish_gateways_and_jobs(&self) {
         self.publish_peers();
+        // The slices of all functions list the ready gateways.
+        self.kube.switches.changed([]);
         self.kube.jobs.pod_changed();
         self.publish_desired_gateways();
     }

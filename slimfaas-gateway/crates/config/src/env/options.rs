@@ -367,9 +367,11 @@ const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__DrainDelaySeconds"],
         default: "",
-        doc: "How long new connections are accepted after SIGTERM, while `/ready` fails and \
-              responses close their connections: until the cluster's nodes have removed this pod \
-              from their routes. When not set: 5 on Kubernetes, else 0.",
+        doc: "How long a stopping gateway still accepts connections, while `/ready` fails and \
+              responses close their connections, so that nodes and proxies can remove it from \
+              their routes. It begins after the [wait for \
+              EndpointSlices](../operations/kubernetes.md#upgrade). When not set: 5 on \
+              Kubernetes, else 0.",
         value: Text("0 to 3600 seconds", |draft, text| {
             let delay = values::duration(text, &(0..=HOUR_MS))
                 .ok_or_else(|| OptionError::allowed("0 to 3600 seconds"))?;

@@ -164,6 +164,18 @@ impl ThisGateway<'_> {
             .find(|mesh| mesh.is_sidecar())
     }
 
+    /// Returns the addresses of this gateway's pod, or none if the pod has no controller.
+    pub(crate) fn addresses(self, pods: &PodIndex) -> Vec<IpAddr> {
+        let Some(workload) = self.workload else {
+            return Vec::new();
+        };
+
+        pods.owned_by(workload)
+            .filter(|pod| self.is_own_pod(pod))
+            .flat_map(PodFacts::addresses)
+            .collect()
+    }
+
     fn is_own_pod(self, pod: &PodFacts) -> bool {
         &*pod.namespace == self.namespace && &*pod.name == self.pod_name
     }

@@ -53,7 +53,7 @@ pub(crate) struct ReleaseOptions {
     /// it too
     #[arg(long)]
     registry: Option<String>,
-    /// Build without profile-guided optimization, which takes 40 minutes on two cores
+    /// Skip profile-guided and link-time optimization, which take over an hour on two cores
     #[arg(long)]
     no_pgo: bool,
     /// Push the images to the registry, and the charts to its path `charts`, with Docker's

@@ -126,9 +126,10 @@ pub(crate) fn loopback(port: u16) -> SocketAddr {
     SocketAddr::from((Ipv4Addr::LOCALHOST, port))
 }
 
-/// A port on loopback that no socket uses at the moment.
+/// Returns a port that no socket uses at the moment, at any IPv4 address. A gateway listens on all of
+/// them, which even a closed connection from 127.0.0.2 prevents while it is in `TIME_WAIT`.
 pub(crate) fn free_port() -> Result<u16> {
-    let listener = TcpListener::bind(loopback(0)).context("cannot bind a loopback port")?;
+    let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, 0)).context("cannot bind a port")?;
     Ok(listener.local_addr()?.port())
 }
 

@@ -197,13 +197,8 @@ impl Broker {
         Ok(())
     }
 
-    /// Starts a console producer for a topic.
-    pub fn producer(&self, topic: &str) -> Result<Producer> {
-        self.producer_with(topic, &[])
-    }
-
     /// Starts a console producer with the additional arguments `more`.
-    pub fn producer_with(&self, topic: &str, more: &[&str]) -> Result<Producer> {
+    pub fn producer(&self, topic: &str, more: &[&str]) -> Result<Producer> {
         let mut command = self.command("-Xmx256m");
         command
             .arg("org.apache.kafka.tools.ConsoleProducer")
@@ -230,7 +225,7 @@ impl Broker {
         topic: &str,
         records: impl IntoIterator<Item = (String, String)>,
     ) -> Result<()> {
-        let mut producer = self.producer(topic)?;
+        let mut producer = self.producer(topic, &[])?;
         for (key, value) in records {
             producer.write(&key, &value)?;
         }
@@ -283,11 +278,6 @@ pub struct Producer {
 impl Producer {
     pub fn write(&mut self, key: &str, value: &str) -> Result<()> {
         writeln!(self.records, "{key}\t{value}").context("the producer ended")
-    }
-
-    /// Sends what was written so far.
-    pub fn flush(&mut self) -> Result<()> {
-        self.records.flush().context("the producer ended")
     }
 
     /// Returns once the broker has all records.

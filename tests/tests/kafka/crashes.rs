@@ -2,7 +2,7 @@
 //!
 //! `SLIMFAAS_KAFKA_RECORDS` sets the number of records.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -10,7 +10,7 @@ use slimfaas_tests::process::Scratch;
 use slimfaas_tests::report;
 use slimfaas_tests::wait::eventually;
 
-use super::broker::{Broker, Connector};
+use super::broker::{Broker, Connector, RawRecord};
 use super::recorded::{Recorded, RecordingFunction};
 use super::setup::variable_or;
 
@@ -58,6 +58,22 @@ fn records_of_a_key_stay_in_order() -> Result<()> {
     Ok(())
 }
 
+/// Writes a record for each number to the partition of its key, and waits until the broker has all.
+fn produce(broker: &Broker, numbers: impl Iterator<Item = usize>) -> Result<()> {
+    let mut batches = BTreeMap::<i32, Vec<RawRecord>>::new();
+    for number in numbers {
+        let key = number % KEYS;
+        let partition = i32::try_from(key % PARTITIONS as usize)?;
+        let record = RawRecord::new(number.to_string()).key(format!("key{key}"));
+        batches.entry(partition).or_default().push(record);
+    }
+
+    for (partition, records) in batches {
+        broker.produce_raw("orders", partition, &records)?;
+    }
+    Ok(())
+}
+
 /// Returns what the function has received, which is every record.
 fn survive(deliver: &str, count: usize) -> Result<Recorded> {
     let begin = Instant::now();
@@ -79,24 +95,19 @@ fn survive(deliver: &str, count: usize) -> Result<Recorded> {
     let binding = format!("Topic=orders ConsumerGroupId=shop FunctionName=shop Deliver={deliver}");
     let mut connector = Connector::start(&options, &[&binding])?;
 
-    let mut producer = broker.producer("orders")?;
     let mut numbers = 0..count;
-    let mut write = |share: usize| {
-        for number in numbers.by_ref().take(share) {
-            producer.write(&format!("key{}", number % KEYS), &number.to_string())?;
-        }
-        producer.flush()
-    };
     let share = count / (FAULTS.len() + 1);
-    write(share)?;
+    produce(&broker, numbers.by_ref().take(share))?;
     eventually("the first record wakes the function", START_LIMIT, || {
         Ok((function.calls()? > 0).then_some(()))
-    })?;
+    })
+    .with_context(|| connector.log())?;
+
     for fault in FAULTS {
         // The fault hits while the connector delivers, not while it waits for its partitions.
         let delivered = || connector.metric("slimfaaskafka_records_total", &["delivered"]);
         let enough = delivered()? + u64::try_from(share / 2)?;
-        write(share)?;
+        produce(&broker, numbers.by_ref().take(share))?;
         eventually("further records", LIMIT, || {
             Ok((delivered()? >= enough).then_some(()))
         })
@@ -107,8 +118,7 @@ fn survive(deliver: &str, count: usize) -> Result<Recorded> {
             Fault::Broker => broker.restart()?,
         }
     }
-    write(count)?;
-    producer.finish()?;
+    produce(&broker, numbers)?;
 
     let ends = broker.ends("orders")?;
     let produced = usize::try_from(ends.values().sum::<i64>())?;

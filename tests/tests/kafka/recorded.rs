@@ -60,9 +60,12 @@ impl RecordingFunction {
 
     pub(super) fn recorded(&self) -> Result<Recorded> {
         let text = std::fs::read_to_string(&self.file).unwrap_or_default();
+        // The function may still be writing the last line.
+        let (complete_lines, _) = text.rsplit_once('\n').unwrap_or_default();
+
         let mut found = Recorded::default();
         let (mut request_ids, mut last_of_key) = (BTreeSet::new(), BTreeMap::new());
-        for line in text.lines() {
+        for line in complete_lines.lines() {
             let fields: Vec<&str> = line.split(' ').collect();
             let [partition, offset, key, request_id] = fields[..] else {
                 anyhow::bail!("not a record: {line:?}")

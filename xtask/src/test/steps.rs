@@ -17,6 +17,8 @@ pub(crate) const REQUIRE: &str = "SLIMFAAS_REQUIRE";
 /// Names the file in which `slimfaas_tests::require` records skipped tests, since test runners
 /// count them as passed.
 const SKIP_LOG: &str = "SLIMFAAS_SKIP_LOG";
+/// Maximum number of error messages that the summary repeats for a failed step.
+const SUMMARY_ERRORS_MAX: usize = 10;
 
 /// The test results of one step.
 #[derive(Debug, Default)]
@@ -27,6 +29,8 @@ struct Tally {
     executed: Vec<String>,
     /// Names of the failed tests.
     failures: Vec<String>,
+    /// The first line of each distinct error or panic in the output.
+    errors: Vec<String>,
     /// Name and reason of each skipped test.
     skipped: Vec<String>,
 }
@@ -45,6 +49,11 @@ impl Tally {
             && !self.failures.iter().any(|failure| failure == name)
         {
             self.failures.push(name.to_owned());
+        }
+        if let Some(message) = error_message(&line)
+            && !self.errors.iter().any(|error| error == message)
+        {
+            self.errors.push(message.to_owned());
         }
         if let Some(name) = executed_test(&line, &words) {
             self.executed.push(name.to_owned());
@@ -91,6 +100,15 @@ fn failed_test<'a>(line: &str, words: &[&'a str]) -> Option<&'a str> {
         ["FAIL" | "TIMEOUT", .., name] => Some(name),
         _ => None,
     }
+}
+
+/// Returns the line if it begins the error message of a test or a tool.
+fn error_message(line: &str) -> Option<&str> {
+    let message = line.trim();
+    let is_error = message.starts_with("Error: ")
+        || message.starts_with("error: ")
+        || message.contains(" panicked at ");
+    is_error.then_some(message)
 }
 
 /// Returns the test that a line of `cargo test` or nextest reports as executed.
@@ -296,7 +314,7 @@ struct FinishedStep {
 }
 
 impl FinishedStep {
-    /// Returns the step's line in the summary.
+    /// Returns the step's line in the summary, followed by its first errors if it has failed.
     fn summary(&self) -> String {
         let verdict = self.tally.verdict();
         let seconds = self.duration.as_secs();
@@ -304,6 +322,11 @@ impl FinishedStep {
         let mut text = format!("  {verdict} {:<30} {seconds:>5} s", self.name);
         if self.tally.passed > 0 {
             text.push_str(&format!(" {:>5} passed", self.tally.passed));
+        }
+        if self.tally.failed > 0 {
+            for error in self.tally.errors.iter().take(SUMMARY_ERRORS_MAX) {
+                text.push_str(&format!("\n         {error:.200}"));
+            }
         }
         text
     }
@@ -455,6 +478,21 @@ mod tests {
             2,
             &["a::breaks"],
         );
+    }
+
+    #[test]
+    fn the_summary_repeats_each_error_of_a_failed_step_once() {
+        let mut step = FinishedStep {
+            name: "suites".to_owned(),
+            tally: Tally::default(),
+            duration: Duration::ZERO,
+        };
+        step.tally.read("    Error: timed out");
+        step.tally.read("    Error: timed out");
+        assert!(!step.summary().contains("timed out"));
+
+        step.tally.read("test result: FAILED. 0 passed; 1 failed");
+        assert_eq!(step.summary().matches("timed out").count(), 1);
     }
 
     #[test]

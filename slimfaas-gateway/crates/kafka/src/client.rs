@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -36,6 +36,10 @@ const EXPECTED: &[RDKafkaErrorCode] = &[
     RDKafkaErrorCode::PartitionEOF,
     RDKafkaErrorCode::WaitingForCoordinator,
 ];
+
+/// The start of librdkafka's message for an assigned partition whose offset it could not fetch. The
+/// error's code is the broker's, and does not name the request.
+const OFFSET_FETCH_FAILURE: &str = "Failed to fetch committed offset";
 
 /// Compressed size of a fetch response. At a compression ratio of 100, its records take 6 MiB.
 const FETCH_BYTES: &str = "65536";
@@ -155,6 +159,7 @@ impl ClientSettings {
         let context = ConnectorContext {
             error_log: Arc::clone(&self.error_log),
             changes,
+            offset_fetch_error: OnceLock::new(),
         };
         config
             .create_with_context(context)
@@ -236,6 +241,15 @@ fn check_property(name: &str, value: &str) -> Result<(), Problem> {
 pub(crate) struct ConnectorContext {
     error_log: Arc<ErrorLog>,
     changes: Option<UnboundedSender<AssignmentChange>>,
+    offset_fetch_error: OnceLock<String>,
+}
+
+impl ConnectorContext {
+    /// Returns the first error in fetching the offset of an assigned partition, as can happen while
+    /// the group's coordinator moves. The client then keeps that partition, but never reads it.
+    pub(crate) fn offset_fetch_error(&self) -> Option<&str> {
+        self.offset_fetch_error.get().map(String::as_str)
+    }
 }
 
 impl ClientContext for ConnectorContext {
@@ -246,6 +260,9 @@ impl ClientContext for ConnectorContext {
 
     fn error(&self, error: KafkaError, reason: &str) {
         self.error_log.report(&error, reason);
+        if reason.starts_with(OFFSET_FETCH_FAILURE) {
+            self.offset_fetch_error.get_or_init(|| reason.to_owned());
+        }
     }
 }
 

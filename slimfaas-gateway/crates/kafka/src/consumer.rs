@@ -14,7 +14,7 @@ use slimfaas_platform::drain::Watch;
 use slimfaas_platform::workers::unless_panicked;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::{AbortHandle, JoinSet, spawn_blocking};
-use tokio::time::{interval, timeout};
+use tokio::time::{interval, sleep, timeout};
 
 use crate::client::{AssignmentChange, ClientSettings, KafkaConsumer, is_undecodable};
 use crate::delivery::Deliverer;
@@ -33,6 +33,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const REVOCATION_TIMEOUT: Duration = Duration::from_secs(240);
 /// Maximum wait for the last commit and for leaving the group.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Minimum age at which a client is replaced, which limits the rate of rebalances.
+const CLIENT_AGE_MIN: Duration = Duration::from_secs(30);
+
+/// The reason for closing a client that has had no fatal error.
+enum CloseReason {
+    Drain,
+    OffsetFetchFailed { error: String },
+}
 
 /// Consumes the topics until the drain. Broker errors are logged and retried.
 pub(crate) async fn run(
@@ -40,9 +48,29 @@ pub(crate) async fn run(
     deliverer: Arc<Deliverer>,
     mut stop: Watch,
 ) -> io::Result<()> {
+    while !stop.is_draining() {
+        match run_client(&settings, Arc::clone(&deliverer), &mut stop).await? {
+            CloseReason::Drain => break,
+            CloseReason::OffsetFetchFailed { error } => tracing::warn!(
+                topic = settings.binding.topic,
+                group = settings.binding.group,
+                error,
+                "failed to start reading partitions; joining the group again"
+            ),
+        }
+    }
+    Ok(())
+}
+
+/// Creates a client, consumes with it, and closes it.
+async fn run_client(
+    settings: &ClientSettings,
+    deliverer: Arc<Deliverer>,
+    stop: &mut Watch,
+) -> io::Result<CloseReason> {
     let (change_sender, changes) = mpsc::unbounded_channel();
     let consumer = Arc::new(settings.connect_consumer(change_sender)?);
-    let consumed = subscribe_and_consume(&consumer, changes, &settings, deliverer, &mut stop).await;
+    let consumed = subscribe_and_consume(&consumer, changes, settings, deliverer, stop).await;
 
     // Dropping the consumer commits its offsets and leaves the group. That blocks for as long as the
     // broker does not answer, which must stop neither the other bindings nor the process's exit.
@@ -64,9 +92,9 @@ async fn subscribe_and_consume(
     settings: &ClientSettings,
     deliverer: Arc<Deliverer>,
     stop: &mut Watch,
-) -> io::Result<()> {
+) -> io::Result<CloseReason> {
     let start = tokio::select! {
-        () = stop.signaled() => return Ok(()),
+        () = stop.signaled() => return Ok(CloseReason::Drain),
         start = StartOffsets::find(consumer, settings) => start,
     };
     let mut start_commit = JoinSet::new();
@@ -79,6 +107,7 @@ async fn subscribe_and_consume(
     let mut assignment = PartitionAssignment {
         changes,
         consumer: Arc::clone(consumer),
+        subscribed_at: clock::now(),
         deliverer,
         start,
         budget: Arc::new(Semaphore::new(BUDGET_KIB as usize)),
@@ -97,6 +126,7 @@ async fn subscribe_and_consume(
 struct PartitionAssignment {
     changes: mpsc::UnboundedReceiver<AssignmentChange>,
     consumer: Arc<KafkaConsumer>,
+    subscribed_at: Instant,
     deliverer: Arc<Deliverer>,
     start: Arc<StartOffsets>,
     budget: Arc<Semaphore>,
@@ -113,7 +143,11 @@ struct Revocation {
 }
 
 impl PartitionAssignment {
-    async fn consume(&mut self, settings: &ClientSettings, stop: &mut Watch) -> io::Result<()> {
+    async fn consume(
+        &mut self,
+        settings: &ClientSettings,
+        stop: &mut Watch,
+    ) -> io::Result<CloseReason> {
         let consumer = Arc::clone(&self.consumer);
         let mut timer = interval(POLL_INTERVAL);
 
@@ -124,11 +158,14 @@ impl PartitionAssignment {
                 Some(change) = self.changes.recv(), if self.revocation.is_none() => {
                     self.change(change).await?;
                 }
-                () = stop.signaled() => return Ok(()),
+                () = stop.signaled() => return Ok(CloseReason::Drain),
                 Some(task_result) = self.tasks.join_next() => {
                     unless_panicked(task_result);
                 }
                 _ = timer.tick() => {
+                    if let Some(reason) = self.reason_to_replace_client() {
+                        return Ok(reason);
+                    }
                     self.end_revocation_when_idle()?;
                     self.resume_partitions_with_capacity()?;
                 }
@@ -158,6 +195,22 @@ impl PartitionAssignment {
                 }
             }
         }
+    }
+
+    /// Returns a reason if the client has a partition that it will never read, and can be replaced.
+    fn reason_to_replace_client(&self) -> Option<CloseReason> {
+        let error = self.consumer.context().offset_fetch_error()?;
+
+        // The next client would find later start offsets, and skip the records in between.
+        if !self.start.are_committed() {
+            return None;
+        }
+        if clock::now() < self.subscribed_at + CLIENT_AGE_MIN {
+            return None;
+        }
+
+        let error = error.to_owned();
+        Some(CloseReason::OffsetFetchFailed { error })
     }
 
     /// Sends a record to its partition's task, and pauses the partition if it can take no
@@ -310,10 +363,12 @@ impl PartitionAssignment {
         gauge.set(i64::try_from(paused).unwrap_or(i64::MAX));
     }
 
-    /// Waits for in-flight requests, within the drain timeout.
+    /// Waits for in-flight requests, at most as long as a revocation or the drain does.
     async fn close(mut self, stop: &mut Watch) {
         self.partitions.clear();
+        self.update_paused_gauge();
         tokio::select! {
+            () = sleep(REVOCATION_TIMEOUT) => {}
             () = stop.forced() => {}
             () = async { while self.tasks.join_next().await.is_some() {} } => {}
         }
@@ -333,4 +388,68 @@ fn partition_list(id: &PartitionId) -> TopicPartitionList {
     let mut list = TopicPartitionList::with_capacity(1);
     list.add_partition(&id.topic, id.number);
     list
+}
+
+#[cfg(test)]
+mod tests {
+    use rdkafka::config::ClientConfig;
+    use rdkafka::mocking::MockCluster;
+    use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
+    use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
+    use slimfaas_platform::drain;
+    use slimfaas_platform::net::TcpListener;
+
+    use super::*;
+    use crate::connector::load_options;
+    use crate::gateway::GatewayClient;
+
+    const TIMEOUT: Duration = Duration::from_secs(120);
+
+    fn produce_record(servers: &str) {
+        let producer: BaseProducer = ClientConfig::new()
+            .set("bootstrap.servers", servers)
+            .create()
+            .unwrap();
+        let record = BaseRecord::to("orders").key("key").payload("order");
+        producer.send(record).unwrap();
+        producer.flush(TIMEOUT).unwrap();
+    }
+
+    async fn run_consumer(servers: &str, gateway_url: &str) -> io::Result<()> {
+        let variables = [
+            ("Kafka__BootstrapServers", servers),
+            ("SlimFaas__BaseUrl", gateway_url),
+            ("SlimFaasKafka__Bindings__0__Topic", "orders"),
+            ("SlimFaasKafka__Bindings__0__ConsumerGroupId", "shop"),
+            ("SlimFaasKafka__Bindings__0__FunctionName", "shop"),
+            ("SlimFaasKafka__Bindings__0__Deliver", "Async"),
+        ];
+        let variables = variables.map(|(name, value)| (name.to_owned(), value.to_owned()));
+        let options = load_options(&variables.into()).unwrap();
+
+        let gateway = GatewayClient::new(&options, &options.bindings[0], &Arc::default(), None);
+        let settings = ClientSettings::new(&options, &gateway.binding);
+        let (_trigger, stop) = drain::channel();
+        run(settings, Arc::new(Deliverer::new(Arc::new(gateway))), stop).await
+    }
+
+    /// Uses librdkafka's mock, since a real broker cannot be made to fail just this request.
+    #[tokio::test]
+    async fn a_partition_is_read_after_a_failed_offset_fetch() {
+        let cluster = MockCluster::new(1).unwrap();
+        let servers = cluster.bootstrap_servers();
+        produce_record(&servers);
+
+        let coordinator_moved = RDKafkaRespErr::RD_KAFKA_RESP_ERR_NOT_COORDINATOR;
+        cluster.request_errors(RDKafkaApiKey::OffsetFetch, &[coordinator_moved]);
+
+        let gateway = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", gateway.local_addr().unwrap());
+        tokio::select! {
+            result = run_consumer(&servers, &url) => panic!("the consumer ended: {result:?}"),
+            connection = timeout(TIMEOUT, gateway.accept()) => {
+                connection.expect("the consumer connects to deliver the record").unwrap();
+            }
+        }
+    }
 }

@@ -45,6 +45,11 @@ impl StartOffsets {
         start
     }
 
+    /// Returns whether no start offset remains to be committed.
+    pub(crate) fn are_committed(&self) -> bool {
+        self.uncommitted.lock().is_none()
+    }
+
     /// Tries once to commit the start offsets. While the group has other members, that succeeds
     /// only after this consumer has joined.
     async fn commit(self: &Arc<Self>) {

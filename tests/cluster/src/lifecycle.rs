@@ -244,11 +244,7 @@ fn start_kubelet_and_proxy(
     let kubelet = node::service(node, namespace_pid, node::kubelet(dir, node, binaries));
     processes::start(dir, &format!("{}-kubelet", node.name()), &kubelet)?;
 
-    // Gateways expect kube-proxy to follow a ready pod within two seconds. On saturated CPUs it can
-    // only do so with a higher priority than the kubelet and runc, whose cgroup it shares.
-    let mut command = Vec::from(["nice", "-n", "-15"].map(str::to_owned));
-    command.extend(node::kube_proxy(dir, node, binaries));
-    let proxy = node::service(node, namespace_pid, command);
+    let proxy = node::service(node, namespace_pid, node::kube_proxy(dir, node, binaries));
     processes::start(dir, &format!("{}-kube-proxy", node.name()), &proxy)?;
     Ok(())
 }

@@ -33,7 +33,7 @@ pub(super) enum ClusterAccess {
     /// The test installs agents, of which a node can run only one. The gateways of `Shared` tests
     /// lack the label by which agents find them, so those tests are not affected.
     Agents,
-    /// The test disrupts the control plane and runs alone.
+    /// The test disrupts the control plane or needs an idle one, and runs alone.
     Exclusive,
     /// The test has its access through another connection.
     Held,

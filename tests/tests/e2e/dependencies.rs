@@ -17,7 +17,12 @@ spec: {selector: {app: back}, ports: [{port: 8080}]}
 
 #[test]
 fn a_call_waits_until_the_service_of_a_dependency_routes() -> Result<()> {
-    let Some(fixture) = Fixture::install("dependency_routes", &Install::default())? else {
+    // The gateway allows kube-proxy two seconds, which the pods and Services of other tests use up.
+    let install = Install {
+        is_exclusive: true,
+        ..Install::default()
+    };
+    let Some(fixture) = Fixture::install("dependency_routes", &install)? else {
         return Ok(());
     };
     // The kubelet's first probe fails, so the gateway's passes long before the second.

@@ -147,6 +147,23 @@ fn a_broken_member_does_not_block_the_others() -> Result<()> {
 }
 
 #[test]
+fn wake_waits_for_a_slow_member_until_the_command_times_out() -> Result<()> {
+    let ledger = function("ledger", "exec sleep 600", GROUP)
+        + "    health: { startupTimeoutSeconds: 600 }\n";
+    let gateway = start(&[member("web", ""), ledger])?;
+    run(&gateway, "wake shop --no-wait")?;
+
+    // After a minute, callers no longer wait for the member, and it needs attention.
+    wait_until("the member is reported as slow", 3 * LIMIT, || {
+        let group = get_json(&gateway, "/status-group/shop")?;
+        Ok(group["Phase"] == "Awake" && group["State"] == "Attention")
+    })?;
+
+    ensure_fails(&gateway, "wake shop --timeout 1", "timed out waiting")?;
+    wait_for(&gateway, "status", "Slow to start: ledger.")
+}
+
+#[test]
 fn callers_wait_through_the_crashes_of_a_member_that_has_been_ready() -> Result<()> {
     let dir = Scratch::new("group-crashes")?;
     let outage = dir.path().join("outage");

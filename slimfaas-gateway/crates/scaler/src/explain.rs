@@ -38,7 +38,9 @@ const ANNOTATION: &str = "SlimFaas/";
 pub enum Concern {
     /// A dependency does not exist.
     UnknownDependency,
-    /// A replica does not become ready.
+    /// A replica takes long to become ready, and may still do so.
+    SlowStart,
+    /// An error keeps a replica from becoming ready.
     StartFailure,
     /// Another client reverts the replica count.
     ReplicaConflict,
@@ -238,7 +240,7 @@ impl ExplainInput<'_> {
             && failure.needs_attention(self.spec)
         {
             let text = self.failure_text(failure);
-            return Some(Alert::new(Concern::StartFailure, text));
+            return Some(Alert::new(failure.concern(), text));
         }
 
         if let Some((decision, _)) = self.decision
@@ -722,6 +724,14 @@ impl ExplainInput<'_> {
 }
 
 impl Failure<'_> {
+    fn concern(&self) -> Concern {
+        if self.cause.severity == FailureSeverity::Slow {
+            Concern::SlowStart
+        } else {
+            Concern::StartFailure
+        }
+    }
+
     fn needs_attention(&self, spec: &FunctionSpec) -> bool {
         match self.cause.severity {
             FailureSeverity::Slow => {

@@ -40,6 +40,8 @@ struct GroupOutlook {
     drain_left: Option<Duration>,
     /// The members and other objects whose pods run.
     still_up: Vec<String>,
+    /// The members that take long to start, without failing.
+    slow_members: Vec<String>,
     is_sleep_requested: bool,
     calendar: CalendarState,
 }
@@ -136,7 +138,7 @@ fn member_overview(member: &Function, explanation: &Explanation) -> MemberOvervi
     );
     // A function without a port is routable without being an endpoint, but so is one whose port is
     // closed.
-    let number_ready = if failing {
+    let number_ready = if failing || explanation.concern == Some(Concern::SlowStart) {
         member.replicas_up()
     } else {
         member.replicas_up().max(member.replicas_routable())
@@ -154,7 +156,7 @@ fn member_overview(member: &Function, explanation: &Explanation) -> MemberOvervi
 }
 
 fn state(phase: GroupPhase, members: &[MemberOverview], outlook: &GroupOutlook) -> FunctionState {
-    if members.iter().any(|member| member.failing) {
+    if members.iter().any(|member| member.failing) || !outlook.slow_members.is_empty() {
         return FunctionState::Attention;
     }
     match phase {
@@ -268,10 +270,20 @@ fn outlook(members: &[Arc<Function>], explanations: &[Explanation]) -> GroupOutl
             .map(|member| member.live.decision().calendar)
             .unwrap_or_default(),
         still_up: still_up(members, explanations),
+        slow_members: slow_members(members, explanations),
         is_sleep_requested: members
             .iter()
             .any(|member| member.live.sleep_requested_at().is_some()),
     }
+}
+
+fn slow_members(members: &[Arc<Function>], explanations: &[Explanation]) -> Vec<String> {
+    members
+        .iter()
+        .zip(explanations)
+        .filter(|(_, explanation)| explanation.concern == Some(Concern::SlowStart))
+        .map(|(member, _)| member.id.name.to_string())
+        .collect()
 }
 
 fn still_up(members: &[Arc<Function>], explanations: &[Explanation]) -> Vec<String> {
@@ -309,6 +321,9 @@ fn describe(group: &GroupOverview, outlook: &GroupOutlook) -> String {
         Some(calendar) => format!("{} {calendar}", describe_phase(group, outlook)),
         None => describe_phase(group, outlook),
     };
+    if let Some(names) = join_names(&outlook.slow_members) {
+        text += &format!(" Slow to start: {names}.");
+    }
     text += &member_list_suffix(group, "Failing", |member| member.failing);
     text += &member_list_suffix(group, "Paused", |member| member.paused.is_some());
     text

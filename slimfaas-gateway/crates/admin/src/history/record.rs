@@ -572,7 +572,10 @@ impl FunctionRecord {
         }
 
         // Forget the report of the old reason, so that the new one is reported too.
-        if self.reported == Some(Concern::StartFailure) {
+        if matches!(
+            self.reported,
+            Some(Concern::SlowStart | Concern::StartFailure)
+        ) {
             self.reported = None;
         }
 

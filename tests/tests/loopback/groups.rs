@@ -148,19 +148,25 @@ fn a_broken_member_does_not_block_the_others() -> Result<()> {
 
 #[test]
 fn wake_waits_for_a_slow_member_until_the_command_times_out() -> Result<()> {
-    let ledger = function("ledger", "exec sleep 600", GROUP)
+    // A start counts as slow once its callers time out.
+    let configuration = json!({"DefaultSync": {"HttpTimeout": 2}});
+    let annotations = format!("{GROUP} SlimFaas/Configuration: '{configuration}',");
+    let ledger = function("ledger", "exec sleep 600", &annotations)
         + "    health: { startupTimeoutSeconds: 600 }\n";
     let gateway = start(&[member("web", ""), ledger])?;
     run(&gateway, "wake shop --no-wait")?;
 
-    // After a minute, callers no longer wait for the member, and it needs attention.
-    wait_until("the member is reported as slow", 3 * LIMIT, || {
-        let group = get_json(&gateway, "/status-group/shop")?;
-        Ok(group["Phase"] == "Awake" && group["State"] == "Attention")
-    })?;
+    wait_for(&gateway, "status", "Slow to start: ledger.")?;
+    let group = get_json(&gateway, "/status-group/shop")?;
+    ensure!(group["State"] == "Attention", "{group}");
 
-    ensure_fails(&gateway, "wake shop --timeout 1", "timed out waiting")?;
-    wait_for(&gateway, "status", "Slow to start: ledger.")
+    // These fields keep `wake` waiting after a minute too, when the group counts as awake.
+    let ledger = &group["Members"][0];
+    ensure!(ledger["Failing"] == false, "{group}");
+    ensure!(ledger["NumberRequested"] == 1, "{group}");
+    ensure!(ledger["NumberReady"] == 0, "{group}");
+
+    ensure_fails(&gateway, "wake shop --timeout 1", "timed out waiting")
 }
 
 #[test]

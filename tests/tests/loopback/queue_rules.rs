@@ -1,8 +1,8 @@
 //! The four rules of `docs/reference/queue-rules.md`.
 //!
 //! `retention` and `keys` check what a full store keeps and whom it rejects, `turns` the order of
-//! clients, and `retries` the retry budget. `workloads` runs the cases for which the budget was
-//! designed, against the functions of `simulated`.
+//! clients, and `retries` the retry budget. `workloads` kills the leader during outages of the
+//! functions of `simulated`.
 
 mod keys;
 mod retention;
@@ -27,7 +27,7 @@ const TOKEN: &str = "loopback-loopback-loopback-loopback";
 
 const LIMIT: Duration = Duration::from_secs(180);
 
-/// Returns whether the tests use real sizes and durations, for which they need over an hour.
+/// Returns whether the tests use real sizes and durations.
 fn is_full_scale() -> bool {
     std::env::var_os("SLIMFAAS_QUEUE_FULL_SCALE").is_some()
 }

@@ -262,14 +262,26 @@ fn never_ready(timeout_secs: u32) -> Result<Gateway> {
     ))
 }
 
+/// Publishes a publisher's share of events. They use one connection, because local mode searches
+/// `/proc` for the caller of each connection.
+fn fill_share(gateway: &Gateway) -> Result<()> {
+    let mut connection = Connection::open(gateway.address)?;
+    for _ in 0..PUBLISHER_SHARE {
+        connection.send(
+            "POST /publish-event/reload HTTP/1.1\r\nHost: h\r\nContent-Length: 1\r\n\
+             Prefer: respond-async\r\n\r\nx",
+        )?;
+        assert_eq!(connection.answer()?.status, 202);
+    }
+    Ok(())
+}
+
 /// A limited number of events wait for one function, so that it cannot exhaust the limit that all events
 /// share.
 #[test]
 fn limits_events_that_wait_for_a_start() -> Result<()> {
     let gateway = never_ready(3600)?;
-    for _ in 0..PUBLISHER_SHARE {
-        assert_eq!(publish_async(&gateway, b"x")?, 202);
-    }
+    fill_share(&gateway)?;
     gateway.wait_for_metric(
         "slimfaas_event_deliveries_in_progress",
         &[],
@@ -282,9 +294,7 @@ fn limits_events_that_wait_for_a_start() -> Result<()> {
 #[test]
 fn events_that_wait_for_a_start_time_out() -> Result<()> {
     let gateway = never_ready(1)?;
-    for _ in 0..PUBLISHER_SHARE {
-        assert_eq!(publish_async(&gateway, b"x")?, 202);
-    }
+    fill_share(&gateway)?;
     eventually("all have timed out", LIMIT, || {
         Ok((counted(&gateway, "not-woken")? == PUBLISHER_SHARE).then_some(()))
     })

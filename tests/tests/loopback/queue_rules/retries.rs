@@ -80,6 +80,18 @@ fn without_a_budget_each_call_follows_its_retries() -> Result<()> {
 }
 
 #[test]
+fn only_bad_calls_are_dead_letters_after_the_time_of_the_budget() -> Result<()> {
+    let backend = Backend::start(|request| status([200, 500, 429][number_of(request) % 3]))?;
+    let dir = Scratch::new("store")?;
+    let settings = annotations(&json!({"TimeoutRetries": [1, 1, 1], "RetryBudgetSeconds": 3}));
+    let gateway = fixed(&backend, &dir, &settings)?.start_ready()?;
+    Producer::connect(&gateway, 1)?.send_all("call", 30)?;
+
+    assert_eq!(dead_letters_at_end(&gateway)?, 20);
+    gateway.wait_for_metric("slimfaas_async_succeeded_total", &[], 10)
+}
+
+#[test]
 fn a_client_with_bad_calls_uses_neither_the_room_nor_the_budget_of_another() -> Result<()> {
     let backend = Backend::start(|request| {
         let is_last_try = request.header("slimfaas-try-number") == Some("3");

@@ -44,12 +44,6 @@ pub(super) fn batch(size: usize, bad_percent: usize) -> Vec<Call> {
 pub(super) enum Fault {
     /// Bad calls get this status.
     Status(u16),
-    /// Bad calls get 500, and so does this percentage of the attempts of good calls.
-    Flaky { percent: usize },
-    /// Bad calls get no response for this time.
-    Hang(Duration),
-    /// Attempts beyond this number in a second get 429.
-    RateLimit { per_second: usize },
     /// All attempts in this period get 500, except for a percentage.
     Outage {
         period: Range<Duration>,
@@ -71,8 +65,6 @@ struct Script {
     fault: Fault,
     start: Instant,
     random: Random,
-    /// The second in which the last attempt began, and the number of attempts in it.
-    rate: (u64, usize),
     histories: Vec<CallHistory>,
 }
 
@@ -80,10 +72,9 @@ impl Script {
     /// Records an attempt, and returns the status of its response and the time that it takes.
     fn respond(&mut self, number: usize) -> (u16, Duration) {
         let now = self.start.elapsed();
-        let (code, time) = match (self.failure(number, now), &self.fault) {
-            (None, _) => (200, SUCCESS_TIME),
-            (Some(code), Fault::Hang(time)) => (code, *time),
-            (Some(code), _) => (code, FAILURE_TIME),
+        let (code, time) = match self.failure(number, now) {
+            None => (200, SUCCESS_TIME),
+            Some(code) => (code, FAILURE_TIME),
         };
 
         let history = &mut self.histories[number];
@@ -100,19 +91,6 @@ impl Script {
         let is_bad = !self.calls[number].is_good;
         match &self.fault {
             Fault::Status(code) => is_bad.then_some(*code),
-            Fault::Hang(_) => is_bad.then_some(504),
-            Fault::Flaky { percent } => {
-                (is_bad || self.random.below(100) < *percent).then_some(500)
-            }
-            Fault::RateLimit { per_second } => {
-                let (second, attempts) = &mut self.rate;
-                if *second != now.as_secs() {
-                    *second = now.as_secs();
-                    *attempts = 0;
-                }
-                *attempts += 1;
-                (*attempts > *per_second).then_some(429)
-            }
             Fault::Outage {
                 period,
                 working_percent,
@@ -127,7 +105,7 @@ impl Script {
 /// A function with its workload.
 pub(super) struct SimulatedFunction {
     pub(super) name: String,
-    pub(super) calls: Vec<Call>,
+    calls: Vec<Call>,
     backend: Backend,
     script: Arc<Mutex<Script>>,
 }
@@ -140,7 +118,6 @@ impl SimulatedFunction {
             fault,
             start: Instant::now(),
             random: Random::new(1),
-            rate: (0, 0),
             histories: vec![CallHistory::default(); calls.len()],
         }));
 

@@ -1,5 +1,7 @@
-//! The cases for which the retry budget was designed. They run at once, each as one function, and
-//! print their figures as the rows of a table.
+//! Outages during which the leader is killed. They run at once, each as one function, and print
+//! their figures as the rows of a table.
+//!
+//! The retry budget's other cases run in virtual time, in the store's `plan/tests/retries.rs`.
 
 use std::net::SocketAddr;
 use std::ops::Range;
@@ -20,9 +22,6 @@ use super::{LIMIT, annotations, is_full_scale, storing};
 const TABLE_HEAD: &str = "| case | gateways | good calls dead | longest wait of a good call \
                           | attempts | last dead letter |";
 
-/// The default of `HttpTimeout`.
-const TIMEOUT_SECS: u64 = 120;
-
 /// A time within all outages.
 const KILL_SECS: u64 = 100;
 
@@ -37,12 +36,12 @@ fn count(full_scale: usize) -> usize {
 }
 
 /// Returns calls at even intervals in a period of seconds.
-fn stream(calls: usize, period: Range<u64>, is_good: bool) -> Vec<Call> {
+fn stream(calls: usize, period: Range<u64>) -> Vec<Call> {
     let interval = seconds(period.end - period.start).div_f64(calls as f64);
     (0..calls)
         .map(|number| Call {
             due: seconds(period.start) + interval.mul_f64(number as f64),
-            is_good,
+            is_good: true,
         })
         .collect()
 }
@@ -57,81 +56,30 @@ fn outage(period: Range<u64>, working_percent: usize) -> Fault {
 struct Workload {
     title: &'static str,
     calls: Vec<Call>,
-    fault: Fault,
+    outage: Fault,
     /// Number of good calls that may become dead letters.
-    good_dead_max: usize,
+    dead_max: usize,
 }
 
 impl Workload {
-    fn new(title: &'static str, mut calls: Vec<Call>, fault: Fault) -> Self {
-        calls.sort_by_key(|call| call.due);
+    fn new(title: &'static str, calls: Vec<Call>, outage: Fault) -> Self {
         Self {
             title,
             calls,
-            fault,
-            good_dead_max: 0,
+            outage,
+            dead_max: 0,
         }
-    }
-
-    /// Returns the function's `DefaultAsync`, which is empty at full scale.
-    fn settings(&self) -> Value {
-        if is_full_scale() {
-            return json!({});
-        }
-
-        // As at full scale, far more calls arrive during the last delay than a budget has tokens.
-        let mut settings = json!({"TimeoutRetries": [1, 1, 3]});
-
-        // Only bad calls wait for the end of the hour.
-        if self.calls.iter().any(|call| !call.is_good) {
-            settings["RetryBudgetSeconds"] = json!(15);
-        }
-        if matches!(self.fault, Fault::Hang(_)) {
-            settings["HttpTimeout"] = json!(seconds(TIMEOUT_SECS).as_secs());
-        }
-        settings
     }
 }
 
-fn partial_failures() -> Vec<Workload> {
-    let size = count(1000);
-    let rounds = count(30);
-    let mut one_in_ten = stream(rounds, 0..120, true);
-    for _ in 0..9 {
-        one_in_ten.extend(stream(rounds, 0..120, false));
+/// Returns each function's `DefaultAsync`, which is empty at full scale.
+fn settings() -> Value {
+    if is_full_scale() {
+        return json!({});
     }
 
-    vec![
-        Workload::new("1,000 good calls", batch(size, 0), Fault::Status(500)),
-        Workload::new(
-            "5 % of them always get 429",
-            batch(size, 5),
-            Fault::Status(429),
-        ),
-        Workload::new("70 % always get 500", batch(size, 70), Fault::Status(500)),
-        Workload::new(
-            "30 % always get 500, and 5 % of the rest by chance",
-            batch(size, 30),
-            Fault::Flaky { percent: 5 },
-        ),
-        Workload::new(
-            "one good and nine bad calls every 4 s",
-            one_in_ten,
-            Fault::Status(500),
-        ),
-        Workload::new(
-            "12 calls hang; good ones follow after 130 s",
-            [batch(12, 100), stream(count(54), 130..400, true)].concat(),
-            Fault::Hang(seconds(TIMEOUT_SECS) + Duration::from_secs(1)),
-        ),
-        Workload::new(
-            "1,000 calls; the function accepts ten a second",
-            batch(size, 0),
-            Fault::RateLimit { per_second: 10 },
-        ),
-        Workload::new("one bad call", batch(1, 100), Fault::Status(500)),
-        Workload::new("15 bad calls", batch(15, 100), Fault::Status(500)),
-    ]
+    // As at full scale, far more calls arrive during the last delay than a budget has tokens.
+    json!({"TimeoutRetries": [1, 1, 3]})
 }
 
 fn outages() -> Vec<Workload> {
@@ -148,14 +96,14 @@ fn outages() -> Vec<Workload> {
         ),
         Workload::new(
             "five calls a second; an outage of 180 s",
-            stream(count(1500), 0..300, true),
+            stream(count(1500), 0..300),
             outage(30..210, 0),
         ),
         Workload {
-            good_dead_max: 5,
+            dead_max: 5,
             ..Workload::new(
                 "nine calls during an outage of 180 s",
-                stream(9, 0..180, true),
+                stream(9, 0..180),
                 outage(0..180, 0),
             )
         },
@@ -194,10 +142,8 @@ impl Trial {
             }
         }
 
-        let bad_calls = self.function.calls.len() - self.function.good_calls();
-        let good_dead = dead.saturating_sub(bad_calls);
         report::line(format!(
-            "| {} | {} | {good_dead} | {} | {attempts} | {} |",
+            "| {} | {} | {dead} | {} | {attempts} | {} |",
             self.workload.title,
             gateways.len(),
             longest(&waits),
@@ -206,8 +152,8 @@ impl Trial {
 
         ensure!(deaths.len() <= dead, "a call has disappeared");
         ensure!(
-            good_dead <= self.workload.good_dead_max,
-            "{good_dead} good calls are dead letters"
+            dead <= self.workload.dead_max,
+            "{dead} good calls are dead letters"
         );
         Ok(())
     }
@@ -224,7 +170,7 @@ fn start_functions(workloads: Vec<Workload>) -> Result<Vec<Trial>> {
         let function = SimulatedFunction::start(
             format!("f{number}"),
             workload.calls.clone(),
-            workload.fault.clone(),
+            workload.outage.clone(),
         )?;
         trials.push(Trial { workload, function });
     }
@@ -232,8 +178,8 @@ fn start_functions(workloads: Vec<Workload>) -> Result<Vec<Trial>> {
 }
 
 fn with_functions(mut gateway: Fixed<'static>, trials: &[Trial]) -> Fixed<'static> {
-    for Trial { workload, function } in trials {
-        let annotations = annotations(&workload.settings());
+    for Trial { function, .. } in trials {
+        let annotations = annotations(&settings());
         gateway = gateway.function(&function.name, function.url(), &annotations);
     }
     gateway
@@ -284,17 +230,6 @@ fn kill_leader(gateways: &mut Vec<Gateway>) -> Result<()> {
     // Dropping a gateway sends SIGKILL.
     drop(gateways.remove(leader));
     Ok(())
-}
-
-#[test]
-fn good_calls_outlast_bad_calls_and_outages() -> Result<()> {
-    let mut workloads = partial_failures();
-    workloads.extend(outages());
-    let trials = start_functions(workloads)?;
-    let dir = Scratch::new("store")?;
-    let gateway = with_functions(storing(&dir)?, &trials).start_ready()?;
-
-    run_all(&trials, &[gateway.address], || Ok(()))
 }
 
 #[test]

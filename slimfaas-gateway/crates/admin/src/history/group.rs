@@ -540,6 +540,21 @@ mod tests {
     }
 
     #[test]
+    fn an_awake_group_with_a_slow_member_needs_attention() {
+        let group = explain(GroupPhase::Awake, &[], vec![member("web")]);
+        let outlook = GroupOutlook {
+            slow_members: vec!["web".to_owned()],
+            ..GroupOutlook::default()
+        };
+
+        assert_eq!(
+            state(group.phase, &group.members, &outlook),
+            FunctionState::Attention
+        );
+        assert!(describe(&group, &outlook).ends_with("Slow to start: web."));
+    }
+
+    #[test]
     fn names_a_running_job_and_paused_members() {
         let mut web = member("web");
         web.workload.running_job = Some("backup".into());

@@ -349,3 +349,37 @@ fn is_group_awake(group: &GroupOverview) -> Result<bool> {
     }
     Ok(is_awake)
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn wake_waits_for_a_slow_member_of_an_awake_group() {
+        let mut group: GroupOverview = serde_json::from_value(json!({
+            "Name": "shop",
+            "Namespace": "staging",
+            "Phase": "Awake",
+            "State": "Attention",
+            "Reason": "Awake. Slow to start: ledger.",
+            "Awaited": [],
+            "RelayedConnections": 0,
+            "HoursSlept": 0.0,
+            "Members": [{
+                "Name": "ledger",
+                "State": "Attention",
+                "Reason": "Not ready for 1 min.",
+                "NumberReady": 0,
+                "NumberRequested": 1,
+                "Failing": false,
+            }],
+        }))
+        .unwrap();
+        assert!(!is_group_awake(&group).unwrap());
+
+        group.members[0].number_ready = 1;
+        assert!(is_group_awake(&group).unwrap());
+    }
+}

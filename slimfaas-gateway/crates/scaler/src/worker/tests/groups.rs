@@ -119,6 +119,7 @@ async fn callers_stop_waiting_for_a_broken_or_slow_member() {
     slow.become_ready(&["web"]).await;
     pass_seconds(60).await;
     assert!(slow.serves_outside());
+    slow.check_group(GroupPhase::Awake, &["api", "web"]);
 }
 
 #[tokio::test(start_paused = true)]

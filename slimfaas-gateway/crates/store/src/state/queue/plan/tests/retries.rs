@@ -15,6 +15,9 @@ const DAY_MS: u64 = 24 * HOUR_MS;
 const SLOTS: u32 = 10;
 const DELAYS_MS: [u64; 3] = [2000, 4000, 8000];
 
+/// Time in which all calls end: the hour of the retry budget, and then the remaining retries.
+const DRAIN_MS: u64 = 75 * MINUTE_MS;
+
 /// A request that the function has received.
 #[derive(Clone, Copy, Debug)]
 struct Received {
@@ -190,6 +193,26 @@ fn outage(from_secs: u64, to_secs: u64) -> impl FnMut(Received) -> AttemptEnd {
     }
 }
 
+/// Returns a seeded generator (xorshift) that yields `true` with a probability of `percent`.
+fn chance(percent: u64) -> impl FnMut() -> bool {
+    let mut state = 0x9e37_79b9_7f4a_7c15_u64;
+    move || {
+        state ^= state << 13;
+        state ^= state >> 7;
+        state ^= state << 17;
+        (state >> 33) % 100 < percent
+    }
+}
+
+#[test]
+fn a_batch_of_good_calls_succeeds() {
+    let mut run = Run::new();
+    run.send(1, 0..1000);
+    run.serve(MINUTE_MS, always(200));
+
+    run.assert_ended(1000, 0);
+}
+
 #[test]
 fn an_outage_costs_each_call_two_attempts() {
     let refused = AttemptEnd::Failed("connection refused".to_owned());
@@ -261,6 +284,89 @@ fn calls_outlast_an_outage_in_which_a_tenth_of_the_attempts_succeed() {
 
     run.serve(2 * MINUTE_MS, always(200));
     run.assert_ended(1000, 0);
+}
+
+#[test]
+fn a_batch_outlasts_an_outage_that_interrupts_it() {
+    let mut run = Run::new();
+    run.send(1, 0..3000);
+    run.serve(DRAIN_MS, outage(2, 302));
+
+    run.assert_ended(3000, 0);
+}
+
+#[test]
+fn a_batch_outlasts_a_partial_outage_that_interrupts_it() {
+    let mut run = Run::new();
+    run.send(1, 0..3000);
+    run.serve(2 * SECOND_MS, always(200));
+
+    let mut succeeds = chance(10);
+    run.serve(5 * MINUTE_MS, |_| {
+        AttemptEnd::Status(if succeeds() { 200 } else { 500 })
+    });
+
+    run.serve(DRAIN_MS, always(200));
+    run.assert_ended(3000, 0);
+}
+
+#[test]
+fn a_stream_outlasts_an_outage_that_interrupts_it() {
+    let mut run = Run::new();
+    for call in 0..1500 {
+        run.send(1, [call]);
+        run.serve(200, outage(30, 210));
+    }
+
+    run.serve(DRAIN_MS, always(200));
+    run.assert_ended(1500, 0);
+}
+
+#[test]
+fn good_calls_that_fail_by_chance_outlast_the_bad_ones_of_their_batch() {
+    let mut run = Run::new();
+    run.send(1, 0..1000);
+
+    let mut fails = chance(5);
+    run.serve(DRAIN_MS, |request| {
+        let is_bad = matches!(request.call % 10, 3 | 6 | 9);
+        AttemptEnd::Status(if is_bad || fails() { 500 } else { 200 })
+    });
+
+    run.assert_ended(700, 300);
+}
+
+#[test]
+fn good_calls_succeed_in_a_stream_of_mostly_bad_ones() {
+    let mut run = Run::new();
+    let mut respond = bad_if(500, |call| matches!(call % 10, 1..=9));
+    for round in 0..30 {
+        run.send(1, round * 10..(round + 1) * 10);
+        run.serve(4 * SECOND_MS, &mut respond);
+    }
+
+    run.serve(DRAIN_MS, respond);
+    run.assert_ended(30, 270);
+}
+
+#[test]
+fn good_calls_succeed_behind_calls_that_hang() {
+    let respond = |request: Received| match request.call {
+        0..12 => AttemptEnd::TimedOut,
+        _ => AttemptEnd::Status(200),
+    };
+    let mut run = Run::new();
+    run.failure_latency_ms = 2 * MINUTE_MS;
+    run.send(1, 0..12);
+    run.serve(130 * SECOND_MS, respond);
+
+    for call in 12..66 {
+        run.send(1, [call]);
+        run.serve(5 * SECOND_MS, respond);
+    }
+
+    run.serve(DRAIN_MS, respond);
+    run.assert_ended(54, 12);
 }
 
 #[test]

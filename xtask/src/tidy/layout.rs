@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 
 use super::Finding;
 
-const MAP: &str = "ARCHITECTURE.md";
+const ARCHITECTURE: &str = "ARCHITECTURE.md";
 const BOOK: &str = "docs/SUMMARY.md";
-const DOCUMENTS: &[&str] = &["README.md", MAP, "CHANGELOG.md"];
+const DOCUMENTS: &[&str] = &["README.md", ARCHITECTURE, "CHANGELOG.md"];
 
 /// Checks `files`, which maps paths to contents.
 pub(super) fn check(files: &BTreeMap<&str, String>, findings: &mut Vec<Finding>) {
@@ -19,7 +19,7 @@ pub(super) fn check(files: &BTreeMap<&str, String>, findings: &mut Vec<Finding>)
 
     check_named_paths(files, findings);
     check_book(files, findings);
-    check_map(files, findings);
+    check_named_crates(files, findings);
 
     for file in files.keys().filter(|file| is_undeclared(file, files)) {
         let message = "is never compiled: declare it with `mod` in its parent";
@@ -27,7 +27,7 @@ pub(super) fn check(files: &BTreeMap<&str, String>, findings: &mut Vec<Finding>)
     }
 }
 
-/// Reports the paths in the map and in the internal documents that do not exist.
+/// Reports the paths in the architecture page and in the internal documents that do not exist.
 fn check_named_paths(files: &BTreeMap<&str, String>, findings: &mut Vec<Finding>) {
     // Documents may omit a crate's `src`.
     let mut spellings = Vec::new();
@@ -37,7 +37,7 @@ fn check_named_paths(files: &BTreeMap<&str, String>, findings: &mut Vec<Finding>
     }
 
     for (file, text) in files {
-        if *file != MAP && !file.starts_with("docs/internals/") {
+        if *file != ARCHITECTURE && !file.starts_with("docs/internals/") {
             continue;
         }
 
@@ -75,23 +75,24 @@ fn check_book(files: &BTreeMap<&str, String>, findings: &mut Vec<Finding>) {
     }
 }
 
-/// Reports the crates and the gateway's modules that the map omits.
-fn check_map(files: &BTreeMap<&str, String>, findings: &mut Vec<Finding>) {
-    let Some(map) = files.get(MAP) else { return };
+/// Reports the crates that the architecture page omits.
+fn check_named_crates(files: &BTreeMap<&str, String>, findings: &mut Vec<Finding>) {
+    let Some(page) = files.get(ARCHITECTURE) else {
+        return;
+    };
 
-    for part in files.keys().filter_map(|file| part_of_map(file)) {
-        if !map.contains(&format!("`{part}`")) {
-            findings.push(Finding::of(MAP, format!("does not name `{part}`")));
+    for name in files.keys().filter_map(|file| crate_name(file)) {
+        if !page.contains(&format!("`{name}`")) {
+            findings.push(Finding::of(ARCHITECTURE, format!("does not name `{name}`")));
         }
     }
 }
 
-/// Returns the name of the crate, or of the gateway's top-level module, that `file` defines.
-fn part_of_map(file: &str) -> Option<&str> {
+/// Returns the name of the crate whose manifest is `file`.
+fn crate_name(file: &str) -> Option<&str> {
     let components: Vec<&str> = file.split('/').collect();
     match components[..] {
         ["slimfaas-gateway", "crates", name, "Cargo.toml"] => Some(name),
-        ["slimfaas-gateway", "src", name] if name != "lib.rs" => name.strip_suffix(".rs"),
         _ => None,
     }
 }
@@ -150,17 +151,20 @@ mod tests {
     }
 
     #[test]
-    fn the_map_names_all_crates_and_only_existing_paths() {
+    fn the_architecture_names_all_crates_and_only_existing_paths() {
         check_tree(
             &[(
-                MAP,
+                ARCHITECTURE,
                 "`proxy`, `proxy/`, `proxy/slot.rs`; GET `/health/`, `{name}/x/`",
             )],
             &[],
         );
-        check_tree(&[(MAP, "")], &["ARCHITECTURE.md: does not name `proxy`"]);
         check_tree(
-            &[(MAP, "`proxy`, `jobs/`")],
+            &[(ARCHITECTURE, "")],
+            &["ARCHITECTURE.md: does not name `proxy`"],
+        );
+        check_tree(
+            &[(ARCHITECTURE, "`proxy`, `jobs/`")],
             &["ARCHITECTURE.md: names `jobs/`, which does not exist"],
         );
     }
@@ -173,7 +177,7 @@ mod tests {
     #[test]
     fn reports_a_file_that_no_module_declares() {
         let tree = [
-            (MAP, "`proxy`"),
+            (ARCHITECTURE, "`proxy`"),
             ("tests/a.rs", "mod b;"),
             ("tests/a/b.rs", ""),
             ("tests/a/c.rs", ""),

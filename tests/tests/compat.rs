@@ -1,5 +1,5 @@
 //! Needs nothing but a loopback network: every public route, with its exact statuses, headers and
-//! bodies.
+//! bodies, and in `features` each feature at work.
 //!
 //! These are the responses that clients of SlimFaas (.NET) rely on. A comment that starts with
 //! `Differs:` explains each deviation.
@@ -11,6 +11,7 @@ mod compat {
     mod calls;
     mod dead_letters;
     mod events;
+    mod features;
     mod health;
     mod jobs;
     mod local;

@@ -3,7 +3,7 @@
 # dependencies. `cargo doc` would compile all of those a second time.
 set -euo pipefail
 
-clippy-driver "$@"
+clippy-driver "$@" --deny warnings
 
 # Cargo also calls the wrapper to query the compiler. Only integration tests and benchmarks have a temporary directory.
 if [[ -z ${CARGO_CRATE_NAME:-} || -n ${CARGO_TARGET_TMPDIR:-} ]]; then

@@ -104,7 +104,7 @@ fn with_port_advice(error: anyhow::Error, settings: &str) -> anyhow::Error {
 /// Connects to the configured orchestrator.
 fn open_source(runtime: &Runtime, config: &mut Config) -> Result<FunctionSource> {
     match &config.orchestrator {
-        OrchestratorConfig::Kubernetes => Ok(runtime.block_on(source::kubernetes(config))?),
+        OrchestratorConfig::Kubernetes => open_kubernetes(runtime, config),
         OrchestratorConfig::Local => Err(anyhow!("start it with `slimfaas local up`")),
         OrchestratorConfig::Fixed(text) => {
             let (source, warnings) = source::fixed(text, config).map_err(|problems| {
@@ -114,6 +114,16 @@ fn open_source(runtime: &Runtime, config: &mut Config) -> Result<FunctionSource>
             Ok(source)
         }
     }
+}
+
+#[cfg(feature = "kubernetes")]
+fn open_kubernetes(runtime: &Runtime, config: &mut Config) -> Result<FunctionSource> {
+    Ok(runtime.block_on(source::kubernetes::connect(config))?)
+}
+
+#[cfg(not(feature = "kubernetes"))]
+fn open_kubernetes(_runtime: &Runtime, _config: &mut Config) -> Result<FunctionSource> {
+    Err(anyhow!(slimfaas_cli::NO_KUBERNETES))
 }
 
 fn log_warnings(warnings: &[Problem]) {

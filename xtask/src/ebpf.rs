@@ -15,7 +15,7 @@ pub(crate) use self::toolchain::llvm_version;
 use crate::cargo::{cargo, repository, run_package, target_dir};
 use crate::packages::{self, run};
 use crate::terminal::{line, progress};
-use crate::tools;
+use crate::tools::{self, ToolSet};
 
 /// The object's name, in the target directory and beside the agent in its image.
 pub const OBJECT: &str = "slimfaas-programs.o";
@@ -49,21 +49,24 @@ pub fn build_and_verify(options: &EbpfOptions) -> Result<()> {
     run(&mut agent).context("this machine's kernel rejects the programs")
 }
 
-/// Installs the compiler for eBPF programs and older kernels to verify them, as root on Debian.
-/// Elsewhere the tests that need them report what is missing.
-pub fn install_toolchain() -> Result<()> {
+/// Installs the compiler and the linker for eBPF programs, and for [`ToolSet::All`] the kernels of
+/// the emulator, as root on Debian. Elsewhere the tests that need them report what is missing.
+pub fn install_toolchain(set: ToolSet) -> Result<()> {
     if !rustix::process::geteuid().is_root() || packages::find("apt-get").is_none() {
         return Ok(());
     }
 
-    packages::install("eBPF programs", || {
-        let mut missing = packages::missing(kernels::BINARIES);
-        if Toolchain::find().is_err() {
-            missing.extend(toolchain::DEBIAN_PACKAGES);
-        }
-        missing
+    packages::install("eBPF programs", || match Toolchain::find() {
+        Ok(_) => Vec::new(),
+        Err(_) => toolchain::DEBIAN_PACKAGES.to_vec(),
     })?;
-    kernels::install()
+    install_linker(Toolchain::find()?.llvm)?;
+
+    if set == ToolSet::All {
+        packages::install("other kernels", || packages::missing(kernels::BINARIES))?;
+        kernels::install()?;
+    }
+    Ok(())
 }
 
 /// Builds the object and returns its path. Without a toolchain, the error lists what to install.

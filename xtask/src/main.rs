@@ -5,8 +5,6 @@
     reason = "development tools read the environment and the clock directly"
 )]
 
-mod ci;
-mod debug_build;
 mod test;
 mod tidy;
 
@@ -17,15 +15,14 @@ use std::process::{Command, ExitCode};
 use anyhow::{Context, Result};
 use clap::{Args, Parser, Subcommand};
 use xtask::cargo::run_package;
-use xtask::{dist, ebpf, packages, terminal};
-
-use crate::debug_build::Members;
+use xtask::tools::{self, ToolSet};
+use xtask::{dist, ebpf, terminal};
 
 #[derive(Parser)]
 #[command(
     name = "xtask",
     bin_name = "cargo xtask",
-    about = "Runs, tests and benchmarks SlimFaas",
+    about = "Tests, benchmarks and releases SlimFaas",
     disable_help_subcommand = true
 )]
 struct XtaskArguments {
@@ -35,15 +32,10 @@ struct XtaskArguments {
 
 #[derive(Subcommand)]
 enum XtaskCommand {
-    /// Build the gateway as `test` does, and run `slimfaas local up`
-    #[command(disable_help_flag = true)]
-    Up(ForwardedArguments),
-    /// Run the checks, the unit tests, a short simulation and the tests of a gateway on loopback
+    /// Run the unit tests, short simulations, and a black-box test of each feature
     Test(test::TestOptions),
-    /// Check pure modules, import cycles, shared fields, file layout and the map in ARCHITECTURE.md
+    /// Check pure modules, import cycles, shared fields, file layout and the names in ARCHITECTURE.md
     Tidy,
-    /// Install missing tools, then run `test --all` with skipping disabled
-    Ci,
     /// Simulate clusters with fault injection, one for each seed
     #[command(disable_help_flag = true)]
     Sim(ForwardedArguments),
@@ -53,8 +45,11 @@ enum XtaskCommand {
     /// Benchmark the gateway beside nginx, HAProxy, NATS and Redis
     #[command(disable_help_flag = true)]
     Bench(ForwardedArguments),
-    /// Install the tools that `test --all` needs; Debian packages only as root
-    Tools,
+    /// Install the tools that tests need; Debian packages only as root
+    Tools {
+        #[arg(default_value = "all")]
+        set: ToolSet,
+    },
     /// Build the gateway and the node agent for release, with profile-guided optimization
     Dist(dist::DistOptions),
     /// Build the eBPF programs of the node agent and verify them with this machine's kernel
@@ -95,15 +90,13 @@ fn run(command: XtaskCommand) -> Result<bool> {
     const CLUSTER_TOOL: &str = "slimfaas-test-cluster";
 
     match command {
-        XtaskCommand::Up(arguments) => up(&arguments),
         XtaskCommand::Test(options) => test::run(&options),
         XtaskCommand::Tidy => tidy::run().map(|()| true),
-        XtaskCommand::Ci => ci::run(),
-        XtaskCommand::Tools => ci::install_tools().map(|()| true),
+        XtaskCommand::Tools { set } => install_tools(set).map(|()| true),
         XtaskCommand::Dist(options) => dist::run_command(&options).map(|()| true),
         XtaskCommand::BuildEbpf(options) => ebpf::build_and_verify(&options).map(|()| true),
-        XtaskCommand::Sim(arguments) => arguments.run(&mut test::simulation()),
-        XtaskCommand::SleepSim(arguments) => arguments.run(&mut test::sleep_simulation()?),
+        XtaskCommand::Sim(arguments) => arguments.run(&mut test::simulation::of_clusters()),
+        XtaskCommand::SleepSim(arguments) => arguments.run(&mut test::simulation::of_groups()),
         XtaskCommand::Bench(arguments) => arguments.run(&mut run_package("slimfaas-bench")),
         XtaskCommand::Cluster(arguments) => arguments.run(&mut run_package(CLUSTER_TOOL)),
         XtaskCommand::Image(arguments) => arguments.run(run_package(CLUSTER_TOOL).arg("image")),
@@ -111,12 +104,15 @@ fn run(command: XtaskCommand) -> Result<bool> {
     }
 }
 
-fn up(arguments: &ForwardedArguments) -> Result<bool> {
-    packages::run(&mut debug_build::build(
-        Members::Default,
-        &["--bin=slimfaas"],
-    ))?;
+fn install_tools(set: ToolSet) -> Result<()> {
+    // Go's compiler uses the CPUs while the package managers wait for the network and the disk.
+    std::thread::scope(|scope| {
+        let downloads = scope.spawn(|| {
+            tools::install_packages(set)?;
+            ebpf::install_toolchain(set)
+        });
 
-    let mut gateway = Command::new(debug_build::binary("slimfaas"));
-    arguments.run(gateway.args(["local", "up"]))
+        tools::install_go_tools(set)?;
+        downloads.join().expect("the installation does not panic")
+    })
 }

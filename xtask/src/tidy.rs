@@ -121,13 +121,3 @@ pub(crate) fn tracked_files(root: &Path) -> Result<Vec<String>> {
         .filter(|file| root.join(file).is_file());
     Ok(files.map(str::to_owned).collect())
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn this_tree_is_tidy() {
-        run().unwrap();
-    }
-}

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, bail};
+use clap::ValueEnum;
 
 use crate::cargo::{cargo, repository};
 use crate::packages::{self, GoBuild, build_go, run};
@@ -40,6 +41,17 @@ const GO_TOOLS: &[(&str, &str, &str, GoBuild)] = &[
 /// Schemathesis. They are pinned separately, since they share dependencies.
 const PYTHON_ENVIRONMENTS: &[&str] = &["applications", "groups", "schemathesis"];
 
+/// Installs a tool at the given path.
+type Installer = fn(&Path) -> Result<()>;
+
+/// Tools with an installer of their own: name, directory below `xtask/tools`, installer.
+const OTHER_TOOLS: &[(&str, &str, Installer)] = &[
+    ("axe.js", "axe", install_axe),
+    ("hikari", "hikari", install_hikari),
+    ("kafka", "kafka", install_kafka),
+    ("wstest", "autobahn", build_autobahn),
+];
+
 /// Binaries that the black-box suites run or that build the Kafka connector, each with its Debian
 /// package.
 const BINARIES: &[(&str, &str)] = &[
@@ -56,10 +68,12 @@ const BINARIES: &[(&str, &str)] = &[
     ("nginx", "nginx"),
     ("node", "nodejs"),
     ("npm", "npm"),
+    ("pip3", "python3-pip"),
     ("pkg-config", "pkg-config"),
     ("promtool", "prometheus"),
     ("python3", "python3"),
     ("ssh", "openssh-client"),
+    ("sysctl", "procps"),
     ("valgrind", "valgrind"),
 ];
 /// A header of `libssl-dev`, which the Kafka connector is built against.
@@ -74,6 +88,49 @@ const FAKETIME_DIRS: &[&str] = &[
     "/usr/lib/x86_64-linux-gnu/faketime",
     "/usr/lib/aarch64-linux-gnu/faketime",
 ];
+
+/// The tools that the presubmit does without. They are most of the downloads and builds.
+const NOT_IN_PRESUBMIT: &[&str] = &[
+    "argocd",
+    "axe.js",
+    "chromium",
+    "crane",
+    "docker-compose",
+    "dockerd",
+    "fileserver",
+    "gitea",
+    "h2spec",
+    "hikari",
+    "historycheck",
+    "java",
+    "kafka",
+    "libfaketime",
+    "mongod",
+    "mvn",
+    "nginx",
+    "npm",
+    "postgres",
+    "promqlcheck",
+    "python-applications",
+    "syft",
+    "valgrind",
+    "wstest",
+];
+
+/// The tools of a tier of tests.
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum ToolSet {
+    /// The tools of `test --part presubmit`
+    Presubmit,
+    /// The tools of `test --all`, and of releases
+    All,
+}
+
+impl ToolSet {
+    fn contains(self, tool: &str) -> bool {
+        self == Self::All || !NOT_IN_PRESUBMIT.contains(&tool)
+    }
+}
 
 /// Returns the directory of the tools. Their binaries are in its `bin`.
 pub fn dir() -> Result<PathBuf> {
@@ -101,44 +158,59 @@ pub fn cargo_fuzz() -> Result<PathBuf> {
 }
 
 /// Builds the tools that are written in Go, if they are missing or outdated.
-pub fn install_go_tools() -> Result<()> {
+pub fn install_go_tools(set: ToolSet) -> Result<()> {
     let sources = repository().join("xtask/tools");
     for (name, module, package, build) in GO_TOOLS {
-        install_go(name, &sources.join(module), package, *build)?;
+        if set.contains(name) {
+            install_go(name, &sources.join(module), package, *build)?;
+        }
     }
     Ok(())
 }
 
 /// Installs the tools that package managers provide, if they are missing or outdated.
-pub fn install_packages() -> Result<()> {
+pub fn install_packages(set: ToolSet) -> Result<()> {
     // Only root can install Debian packages. Without them, the tests that need them report what is
     // missing.
     if rustix::process::geteuid().is_root() {
-        packages::install("the black-box suites", missing_debian_packages)?;
+        packages::install("the black-box suites", || missing_debian_packages(set))?;
+        if set.contains("dockerd") {
+            install_docker()?;
+        }
     }
 
     for prebuilt::Tool { name, .. } in prebuilt::TOOLS {
-        let binary = ensure_prebuilt(name)?;
-        line(&format!("{name}: {}", binary.display()));
+        if set.contains(name) {
+            let binary = ensure_prebuilt(name)?;
+            line(&format!("{name}: {}", binary.display()));
+        }
     }
 
     let sources = repository().join("xtask/tools");
-    install("axe.js", &sources.join("axe"), install_axe)?;
-    install("hikari", &sources.join("hikari"), install_hikari)?;
-    install("kafka", &sources.join("kafka"), install_kafka)?;
-    for name in PYTHON_ENVIRONMENTS {
-        let sources = sources.join(name);
-        install(&format!("python-{name}"), &sources, |binary| {
-            install_python(binary, &sources, name)
-        })?;
+    for environment in PYTHON_ENVIRONMENTS {
+        let name = format!("python-{environment}");
+        let sources = sources.join(environment);
+        if set.contains(&name) {
+            install(&name, &sources, |binary| {
+                install_python(binary, &sources, environment)
+            })?;
+        }
     }
-    install("wstest", &sources.join("autobahn"), build_autobahn)?;
+
+    for (name, dir, installer) in OTHER_TOOLS {
+        if set.contains(name) {
+            install(name, &sources.join(dir), installer)?;
+        }
+    }
     Ok(())
 }
 
-fn missing_debian_packages() -> Vec<&'static str> {
-    let mut missing = packages::missing(BINARIES);
-    if !FAKETIME_DIRS.iter().any(|dir| Path::new(dir).is_dir()) {
+fn missing_debian_packages(set: ToolSet) -> Vec<&'static str> {
+    let mut binaries = BINARIES.to_vec();
+    binaries.retain(|(name, _)| set.contains(name));
+
+    let mut missing = packages::missing(&binaries);
+    if set.contains("libfaketime") && !FAKETIME_DIRS.iter().any(|dir| Path::new(dir).is_dir()) {
         missing.push("libfaketime");
     }
     if !Path::new(OPENSSL_HEADER).is_file() {
@@ -148,6 +220,38 @@ fn missing_debian_packages() -> Vec<&'static str> {
         missing.push("libcurl4-openssl-dev");
     }
     missing
+}
+
+/// Unpacks Debian's Docker engine and client, unless the machine has an engine. An installed package
+/// would start its service, whose packet filter rules drop the traffic of the test cluster.
+fn install_docker() -> Result<()> {
+    const DEPENDENCIES: &[(&str, &str)] = &[
+        ("containerd", "containerd"),
+        ("dmsetup", "dmsetup"),
+        ("iptables", "iptables"),
+    ];
+
+    let bin_dir = dir()?.join("bin");
+    if packages::find("dockerd").is_some() || bin_dir.join("dockerd").is_file() {
+        return Ok(());
+    }
+    packages::install("Docker", || packages::missing(DEPENDENCIES))?;
+
+    let unpacked = dir()?.join("docker");
+    fs::create_dir_all(&unpacked)?;
+    let download = "apt-get download docker.io && dpkg-deb --extract ./*.deb . && rm ./*.deb";
+    run(Command::new("sh")
+        .args(["-c", download])
+        .current_dir(&unpacked))?;
+
+    fs::create_dir_all(&bin_dir)?;
+    let search_path = format!("'{0}/usr/bin:{0}/usr/sbin'", unpacked.display());
+    for name in ["docker", "dockerd"] {
+        let script =
+            format!("#!/bin/sh\nexport PATH={search_path}:\"$PATH\"\nexec {name} \"$@\"\n");
+        write_executable(&bin_dir.join(name), &script)?;
+    }
+    Ok(())
 }
 
 fn write_executable(path: &Path, script: &str) -> Result<()> {

@@ -1,15 +1,16 @@
 //! Creates the orchestrator that provides functions, from the command line and the configuration.
 
+#[cfg(feature = "kubernetes")]
+pub mod kubernetes;
+
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use slimfaas_admin::create_token_file;
-use slimfaas_config::url_template::UrlError;
 use slimfaas_config::{Config, CorsOrigins, fixed_functions};
 use slimfaas_coordination::PeerDiscovery;
-use slimfaas_kubernetes::{ConnectError, GatewaySecret, KubeOptions, KubeOrchestrator};
 use slimfaas_local::manifest::Manifest;
 use slimfaas_local::{
     DASHBOARD_TOKEN, LocalOptions, LocalOrchestrator, ManifestReload, Output, StateDirectory,
@@ -20,7 +21,7 @@ use slimfaas_model::net::peer::{DesiredNodes, Peer, StoreRecord};
 use slimfaas_model::problem::Problem;
 use slimfaas_orchestrator::jobs::JobRunner;
 use slimfaas_orchestrator::{Orchestrator, OrchestratorFuture};
-use slimfaas_peer::key::{self, KeySource, Keys};
+use slimfaas_peer::key::{KeySource, Keys};
 use slimfaas_platform::readiness::Readiness;
 use slimfaas_platform::{directory, drain};
 use slimfaas_registry::{CallerIndex, IdentityIndex, Registry};
@@ -316,119 +317,9 @@ pub fn create_or_disable_temporary_store(config: &mut Config) {
     }
 }
 
-/// Connects to the Kubernetes API, whose workloads are the functions. Completes `config` with the
-/// size and the lifetime of the store's volume, from the pod's own spec.
-///
-/// # Errors
-///
-/// Fails if the URL template is invalid, or no API client can be created.
-pub async fn kubernetes(config: &mut Config) -> Result<FunctionSource, KubernetesError> {
-    let registry = Registry::with_hosts(&config.namespace, config.host_rules());
-    let options = kube_options(config)?;
-    let orchestrator = KubeOrchestrator::connect(options, Arc::clone(&registry)).await?;
-    let grace_period = apply_pod_spec(&orchestrator, config).await;
-
-    Ok(FunctionSource {
-        wake: WakeHandle::default(),
-        registry,
-        callers: Arc::<KubeOrchestrator>::clone(&orchestrator),
-        jobs: Some(Arc::<KubeOrchestrator>::clone(&orchestrator)),
-        identities: Some(Arc::<KubeOrchestrator>::clone(&orchestrator)),
-        dependency_changes: Some(orchestrator.dependency_changes()),
-        peers: Some(kubernetes_peers(&orchestrator, config)),
-        store_record: Some(orchestrator.led_store()),
-        admin_token: kubernetes_admin_token(&orchestrator, config),
-        grace_period,
-        is_endpoint: orchestrator.is_endpoint(),
-        worker: kubernetes_worker(Arc::clone(&orchestrator)),
-        orchestrator,
-    })
-}
-
-fn kube_options(config: &Config) -> Result<KubeOptions, UrlError> {
-    Ok(KubeOptions {
-        namespace: config.namespace.clone(),
-        other_namespaces: config.other_namespaces.clone(),
-        namespace_label: config.namespace_label.clone(),
-        workload_kinds: config.workload_kinds.clone(),
-        templates: config.url_templates()?,
-        pod_name: config.pod_name.clone(),
-        peer_port: config.peer.port,
-        service_ports: config.service_ports.clone(),
-        release_percent: config.release_percent,
-        configured_jobs: config.jobs_configuration.jobs.keys().cloned().collect(),
-    })
-}
-
-/// Applies the size and the lifetime of the store's volume in this gateway's pod to `config`.
-/// Returns the pod's termination grace period. Without a store, the pod is not read.
-async fn apply_pod_spec(orchestrator: &KubeOrchestrator, config: &mut Config) -> Option<Duration> {
-    let dir = config.store_directory.as_ref()?;
-    let pod = orchestrator.read_own_pod(dir).await?;
-
-    let limits = [config.store_volume_bytes, pod.volume_bytes];
-    config.store_volume_bytes = limits.into_iter().flatten().min();
-    if pod.is_ephemeral {
-        config.store_is_ephemeral = true;
-    }
-
-    pod.grace_period
-}
-
-fn kubernetes_peers(orchestrator: &KubeOrchestrator, config: &Config) -> PeerDiscovery {
-    let keys = match &config.peer.key_file {
-        Some(file) => KeySource::File(file.clone()),
-        None => KeySource::Shared(orchestrator.share_secret(
-            GatewaySecret::PeerKey,
-            key::generate,
-            Keys::parse,
-        )),
-    };
-
-    PeerDiscovery {
-        keys,
-        is_scaling_leader: orchestrator.leads(),
-        membership: orchestrator.peers(),
-        desired_nodes: orchestrator.desired(),
-        is_membership_known: orchestrator.is_listed(),
-        sees_all_calls: orchestrator.is_alone(),
-        lists_only_running: true,
-        shares_registry: false,
-    }
-}
-
-fn kubernetes_admin_token(
-    orchestrator: &KubeOrchestrator,
-    config: &Config,
-) -> Option<watch::Receiver<Arc<String>>> {
-    if config.admin_token_file.is_some() {
-        return None;
-    }
-    Some(orchestrator.share_secret(GatewaySecret::AdminToken, key::generate, str::parse))
-}
-
-fn kubernetes_worker(orchestrator: Arc<KubeOrchestrator>) -> OrchestratorWorker {
-    Box::new(move |readiness, end| {
-        // Readiness is blocked before the future is first polled, so that it never passes early.
-        let blocker = readiness.block("the first list of functions and pods from the API server");
-        Box::pin(orchestrator.run(blocker, end))
-    })
-}
-
 /// A value that never changes.
 pub(super) fn always<T>(value: T) -> watch::Receiver<T> {
     watch::Sender::new(value).subscribe()
-}
-
-/// The reason why Kubernetes cannot be used as the source of functions.
-#[derive(Debug, thiserror::Error)]
-pub enum KubernetesError {
-    /// Connecting to the API server failed.
-    #[error(transparent)]
-    Connect(#[from] ConnectError),
-    /// The URL template for functions is invalid.
-    #[error("invalid template for function addresses: {0}")]
-    Template(#[from] UrlError),
 }
 
 /// Treats all callers as external, for orchestrators that do not know their pods.

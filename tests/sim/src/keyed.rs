@@ -11,10 +11,10 @@ use slimfaas_store::state::queue::call::{
     CallOptions, CallOutcome, CallResult, FinishedEntry, Start,
 };
 use slimfaas_store::state::queue::command::{Command, Reply};
-use slimfaas_tests::ledger::Ledger;
 
 use crate::invariants::Violation;
 use crate::journal::Event;
+use crate::ledger::Ledger;
 use crate::node::{Node, wall_clock_origin};
 use crate::oracle::Oracle;
 use crate::planted::Planted;

@@ -14,6 +14,9 @@ pub mod invariants;
 pub mod jobs;
 pub mod journal;
 pub mod keyed;
+// A dependency on the suites would make each optimized simulation compile the gateway and the agent.
+#[path = "../../src/ledger.rs"]
+pub mod ledger;
 pub mod limits;
 pub mod network;
 pub mod node;

@@ -23,8 +23,8 @@ const FREEZING: &str = "freezing.enabled=true,freezing.quietSeconds=5";
 #[test]
 fn passes_and_cleans_up_also_after_an_interrupt() -> Result<()> {
     let test = "cluster_test";
-    let Ok(programs) = HostPrograms::find().inspect_err(|error| skip_or_fail("e2e", test, error))
-    else {
+    let found = HostPrograms::find_python_and(&["traefik"]);
+    let Ok(programs) = found.inspect_err(|error| skip_or_fail("e2e", test, error)) else {
         return Ok(());
     };
     let Some(installation) = TestedInstallation::install(test, &[FREEZING])? else {

@@ -14,9 +14,8 @@ use super::functions::with_host_directories;
 /// The image by which a manifest asks for this machine's programs.
 const IMAGE: &str = "host";
 const PYTHON: &str = "python-groups";
-/// The tools whose directories are on the `PATH` of a container.
-const TOOLS: [&str; 9] = [
-    PYTHON,
+/// The other tools whose directories are on the `PATH` of a container.
+const TOOLS: [&str; 8] = [
     "postgres",
     "redis-server",
     "traefik",
@@ -38,8 +37,13 @@ pub(super) struct HostPrograms {
 impl HostPrograms {
     /// Fails with advice if a tool is not installed.
     pub(super) fn find() -> Result<Self> {
+        Self::find_python_and(&TOOLS)
+    }
+
+    /// Like [`Self::find`], for the tests of the presubmit, which does not install all tools.
+    pub(super) fn find_python_and(others: &[&str]) -> Result<Self> {
         let mut dirs = Vec::new();
-        for name in TOOLS {
+        for name in [PYTHON].iter().chain(others) {
             let binary = tools::find(name)?.canonicalize()?;
             dirs.push(binary.with_file_name("").display().to_string());
         }

@@ -381,5 +381,5 @@ fn binary(name: &str) -> Result<PathBuf> {
     let found = dirs
         .map(|dir| dir.join(name))
         .find(|binary| binary.is_file());
-    found.with_context(|| format!("{name} is not installed: cargo xtask ci installs it"))
+    found.with_context(|| format!("{name} is not installed: cargo xtask tools installs it"))
 }

@@ -10,15 +10,25 @@ use anyhow::{Context, Result, ensure};
 use parking_lot::Mutex;
 use xtask::cargo::target_dir;
 use xtask::interrupts;
-use xtask::terminal::{Colour, failure, line, paint};
+use xtask::terminal::{Colour, failure, line, paint, progress};
 
 /// Names the steps and suites that fail instead of skipping: `all`, or a comma-separated list.
-pub(crate) const REQUIRE: &str = "SLIMFAAS_REQUIRE";
+const REQUIRE: &str = "SLIMFAAS_REQUIRE";
 /// Names the file in which `slimfaas_tests::require` records skipped tests, since test runners
 /// count them as passed.
 const SKIP_LOG: &str = "SLIMFAAS_SKIP_LOG";
 /// Maximum number of error messages that the summary repeats for a failed step.
 const SUMMARY_ERRORS_MAX: usize = 10;
+
+/// Test runners that run at once. Each spends its end waiting for a few slow tests.
+const RUNNERS_AT_ONCE: usize = 3;
+
+/// The result of a test that lacks a tool or a privilege.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Skipping {
+    Allowed,
+    Fails,
+}
 
 /// The test results of one step.
 #[derive(Debug, Default)]
@@ -143,28 +153,29 @@ fn without_colour(line: &str) -> String {
 pub(super) struct Step {
     name: String,
     tally: Mutex<Tally>,
-    /// The output of a background step, which is printed when the step ends.
-    background_output: Option<Mutex<Vec<String>>>,
+    skipping: Skipping,
+    /// Takes each line that a command writes.
+    print: fn(&str),
 }
 
 impl Step {
+    fn new(name: &str, skipping: Skipping) -> Self {
+        Self {
+            name: name.to_owned(),
+            tally: Mutex::default(),
+            skipping,
+            print: line,
+        }
+    }
+
     /// Runs a command, prints its output, and counts the test results in it. Fails if the command
     /// does.
     pub(super) fn check(&self, command: &mut Command) -> Result<()> {
         let binary = command.get_program().display().to_string();
-        // Background steps yield the CPUs to the suites, whose results depend on timing.
-        let is_background = self.background_output.is_some();
-        if is_background {
-            let mut nice = Command::new("nice");
-            nice.args(["-n", "10"]);
-            self.run_and_count(&mut wrap(nice, command), &binary)
-        } else {
-            self.run_and_count(command, &binary)
+        if self.skipping == Skipping::Fails {
+            command.env(REQUIRE, "all");
         }
-    }
 
-    /// Runs a command to its end, and counts and prints its output. Errors name it as `binary`.
-    fn run_and_count(&self, command: &mut Command, binary: &str) -> Result<()> {
         // One pipe for both streams keeps their lines in order.
         let (output, writer) = std::io::pipe()?;
         let mut child = command
@@ -179,7 +190,7 @@ impl Step {
         for bytes in BufReader::new(output).split(b'\n').map_while(Result::ok) {
             let text = String::from_utf8_lossy(&bytes);
             self.tally.lock().read(&text);
-            self.print(&text);
+            (self.print)(&text);
         }
 
         let status = child
@@ -189,14 +200,11 @@ impl Step {
         Ok(())
     }
 
-    /// Prints the buffered output of a background step, the `error` if any, and the verdict.
+    /// Prints the `error` if any, and the verdict.
     fn finish(self, error: Option<&anyhow::Error>, duration: Duration) -> FinishedStep {
         let name = self.name;
         let mut tally = self.tally.into_inner();
 
-        if let Some(lines) = self.background_output {
-            line(&lines.into_inner().join("\n"));
-        }
         if let Some(error) = error {
             failure(&format!("{error:#}"));
             // A compile error or a crash reports no failed test, but must still fail the step.
@@ -217,19 +225,17 @@ impl Step {
         self.with_skip_log(|log| self.check(command.env(SKIP_LOG, log)))
     }
 
-    /// Like [`Self::tests`], for test runners of which `concurrency` run at once. All of them run,
-    /// even if one fails.
+    /// Like [`Self::tests`], for several test runners. All of them run, even if one fails.
     pub(super) fn tests_in_parallel(
         &self,
-        commands: Vec<Command>,
-        concurrency: usize,
+        commands: impl IntoIterator<Item = Command>,
     ) -> Result<()> {
-        let pending = Mutex::new(commands);
+        let pending = Mutex::new(Vec::from_iter(commands));
         let errors = Mutex::new(Vec::new());
 
         self.with_skip_log(|log| {
             std::thread::scope(|scope| {
-                for _ in 0..concurrency {
+                for _ in 0..RUNNERS_AT_ONCE {
                     scope.spawn(|| self.run_pending(&pending, log, &errors));
                 }
             });
@@ -246,6 +252,16 @@ impl Step {
             let Some(mut command) = pending.lock().pop() else {
                 return;
             };
+
+            let waiting = pending.lock().len();
+            let runner = Path::new(command.get_program())
+                .file_name()
+                .unwrap_or_default();
+            progress(&format!(
+                "starting {}; {waiting} more to go",
+                runner.display()
+            ));
+
             if let Err(error) = self.check(command.env(SKIP_LOG, log)) {
                 errors.lock().push(format!("{error:#}"));
             }
@@ -267,6 +283,17 @@ impl Step {
         result
     }
 
+    /// Fails unless each of `filters` is part of the path of an executed test. Test runners accept a
+    /// filter that matches nothing, as after a test has been renamed.
+    pub(super) fn ensure_executed(&self, filters: &[&str]) -> Result<()> {
+        let tally = self.tally.lock();
+        for filter in filters {
+            let has_run = tally.executed.iter().any(|test| test.contains(filter));
+            ensure!(has_run, "no test matches {filter}; has it been renamed?");
+        }
+        Ok(())
+    }
+
     /// Reports that the step cannot run; fails if [`REQUIRE`] names it.
     pub(super) fn skip(&self, reason: &str) -> Result<()> {
         let required = std::env::var(REQUIRE).unwrap_or_default();
@@ -274,20 +301,16 @@ impl Step {
             .split(',')
             .map(str::trim)
             .any(|name| name == "all" || name == self.name);
-        ensure!(!is_required, "{reason}");
+        ensure!(
+            self.skipping == Skipping::Allowed && !is_required,
+            "{reason}"
+        );
 
         self.tally
             .lock()
             .skipped
             .push(format!("{}: {reason}", self.name));
         Ok(())
-    }
-
-    fn print(&self, text: &str) {
-        match &self.background_output {
-            Some(lines) => lines.lock().push(text.to_owned()),
-            None => line(text),
-        }
     }
 }
 
@@ -335,6 +358,7 @@ impl FinishedStep {
 /// The results of a run. Several threads may run steps at once.
 pub(super) struct Steps {
     start: Instant,
+    skipping: Skipping,
     finished_steps: Mutex<Vec<FinishedStep>>,
 }
 
@@ -342,40 +366,24 @@ impl Steps {
     pub(super) fn new() -> Self {
         Self {
             start: Instant::now(),
+            skipping: Skipping::Allowed,
             finished_steps: Mutex::default(),
+        }
+    }
+
+    /// Returns a run in which a test fails if it lacks a tool or a privilege.
+    pub(super) fn without_skipping() -> Self {
+        Self {
+            skipping: Skipping::Fails,
+            ..Self::new()
         }
     }
 
     /// Runs `work` as the step `name`. Returns `None` if it fails, or if the run was interrupted.
     pub(super) fn run<T>(&self, name: &str, work: impl FnOnce(&Step) -> Result<T>) -> Option<T> {
-        self.run_step(
-            Step {
-                name: name.to_owned(),
-                tally: Mutex::default(),
-                background_output: None,
-            },
-            work,
-        )
-    }
-
-    /// Runs a step's commands at a low CPU priority, and prints their output at its end.
-    pub(super) fn run_in_background(&self, name: &str, work: impl FnOnce(&Step) -> Result<()>) {
-        let name = format!("{name} (background)");
-        self.run_step(
-            Step {
-                name,
-                tally: Mutex::default(),
-                background_output: Some(Mutex::default()),
-            },
-            work,
-        );
-    }
-
-    /// Runs `work` as `step`, prints its verdict, and keeps its results for the summary. Returns
-    /// `None` if it fails, or if the run was interrupted before it.
-    fn run_step<T>(&self, step: Step, work: impl FnOnce(&Step) -> Result<T>) -> Option<T> {
         interrupts::check().ok()?;
-        step.print(&format!(
+        let step = Step::new(name, self.skipping);
+        line(&format!(
             "\n{} {}",
             paint(Colour::Cyan, "==>"),
             paint(Colour::Bold, &step.name)
@@ -388,6 +396,21 @@ impl Steps {
         let finished = step.finish(result.as_ref().err(), duration);
         self.finished_steps.lock().push(finished);
         result.ok()
+    }
+
+    /// Returns whether no finished step has failed or skipped a test.
+    pub(super) fn have_passed(&self) -> bool {
+        let finished_steps = self.finished_steps.lock();
+        finished_steps
+            .iter()
+            .all(|step| step.tally.failed == 0 && step.tally.skipped.is_empty())
+    }
+
+    /// Adds the results of `other` to the summary.
+    pub(super) fn append(&self, other: Self) {
+        self.finished_steps
+            .lock()
+            .extend(other.finished_steps.into_inner());
     }
 
     /// Returns the paths of the tests that the finished steps have executed.
@@ -434,6 +457,14 @@ impl Steps {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Returns a step whose output the surrounding run cannot take for results of its own.
+    fn silent_step(name: &str) -> Step {
+        Step {
+            print: |_| {},
+            ..Step::new(name, Skipping::Allowed)
+        }
+    }
 
     #[track_caller]
     fn check(lines: &[&str], passed: usize, failed: usize, failures: &[&str]) {
@@ -511,28 +542,20 @@ mod tests {
 
     #[test]
     fn a_failed_runner_fails_the_step_and_stops_no_other() {
-        let step = Step {
-            name: "parallel".to_owned(),
-            tally: Mutex::default(),
-            background_output: Some(Mutex::default()),
-        };
+        let step = silent_step("parallel");
         let commands = ["echo", "false", "echo", "false", "echo"].map(|program| {
             let mut command = Command::new(program);
             command.arg("test result: ok. 1 passed; 0 failed");
             command
         });
 
-        assert!(step.tests_in_parallel(commands.into(), 2).is_err());
+        assert!(step.tests_in_parallel(commands).is_err());
         assert_eq!(step.tally.into_inner().passed, 3);
     }
 
     #[test]
     fn skipped_tests_do_not_count_as_passed() {
-        let step = Step {
-            name: "example".to_owned(),
-            tally: Mutex::default(),
-            background_output: Some(Mutex::default()),
-        };
+        let step = silent_step("example");
         let script = format!(
             "echo 'a/b: needs root' >> \"${SKIP_LOG}\"; echo 'test result: ok. 3 passed; 0 failed'"
         );

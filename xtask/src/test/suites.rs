@@ -5,15 +5,15 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::Result;
-use xtask::cargo::{BINARY, CONNECTOR_BINARY, in_repository};
+use xtask::cargo::{BINARY, CONNECTOR_BINARY, in_repository, target_dir};
 use xtask::ebpf;
 use xtask::packages::path_variable;
 use xtask::tools;
 
 use super::cgroup::CpuCgroup;
+use super::debug_build::{self, DebugBuild};
 use super::steps::{Step, wrap};
-use super::targets::{E2E, KERNEL};
-use crate::debug_build::{self, Members};
+use super::targets::{COMPOSE, E2E, KERNEL};
 
 /// Tests of hostile, malformed and slow traffic, as a nextest filterset. Both HTTP paths must pass
 /// them. The `protocol` suite is not among them, since only hyper serves HTTP/2 and WebSocket.
@@ -22,6 +22,9 @@ const BOTH_PATHS: &str = "binary(hostile) \
 
 /// Tests that need a cluster with a virtual machine, as a nextest filterset.
 const VM_TESTS: &str = "test(/^e2e::vm_node::/)";
+
+/// The variable with the length of `hostile::storm`.
+const STORM_SECONDS: &str = "SLIMFAAS_STORM_SECONDS";
 
 /// Variables that lengthen tests for `--soak`.
 const SOAK: &[(&str, &str)] = &[
@@ -46,7 +49,7 @@ const SOAK: &[(&str, &str)] = &[
     ("SLIMFAAS_SERVICE_COLD_STARTS", "20"),
     ("SLIMFAAS_SERVICE_CYCLES", "2000"),
     ("SLIMFAAS_STARTS_BY_HAND", "true"),
-    ("SLIMFAAS_STORM_SECONDS", "120"),
+    (STORM_SECONDS, "120"),
 ];
 
 pub(super) struct SuiteRunner {
@@ -77,11 +80,17 @@ impl SuiteRunner {
             .args(suites.iter().flat_map(|suite| ["--test", suite]))
             .args(arguments);
 
+        if std::env::var_os(STORM_SECONDS).is_none() {
+            tests.env(STORM_SECONDS, "20");
+        }
         if path_variable(BINARY).is_none() {
             provide_connector(step, &mut tests)?;
         }
         if suites.contains(&KERNEL) {
             provide_ebpf_programs(&mut tests);
+        }
+        if suites.contains(&COMPOSE) {
+            provide_image(step, gateway, &mut tests)?;
         }
         if suites.contains(&E2E) {
             tests = on_a_cluster(step, &tests, &[])?;
@@ -94,7 +103,7 @@ impl SuiteRunner {
         let mut tests = self.nextest(gateway);
         tests
             .env("SLIMFAAS_FAST_PATH", "false")
-            .env_remove("SLIMFAAS_STORM_SECONDS");
+            .env_remove(STORM_SECONDS);
         step.tests(tests.args(["--filterset", BOTH_PATHS]))
     }
 
@@ -118,7 +127,8 @@ impl SuiteRunner {
 
     /// Runs all suites at the lengths of [`SOAK`].
     pub(super) fn run_long(&self, step: &Step, gateway: &Path) -> Result<()> {
-        let tests = self.soak(gateway, "--filterset=package(slimfaas-tests)");
+        let mut tests = self.soak(gateway, "--filterset=package(slimfaas-tests)");
+        provide_image(step, gateway, &mut tests)?;
         step.tests(&mut on_a_cluster(step, &tests, &[])?)
     }
 
@@ -157,7 +167,7 @@ impl SuiteRunner {
         let mut command = in_repository(&self.nextest);
         command
             .args(["nextest", "run"])
-            .args(debug_build::options(Members::All))
+            .args(DebugBuild::Workspace.options())
             .env(BINARY, gateway);
         command
     }
@@ -167,7 +177,7 @@ impl SuiteRunner {
 /// anyway, and a release build would compile librdkafka again.
 fn provide_connector(step: &Step, tests: &mut Command) -> Result<()> {
     const CONNECTOR: &str = "slimfaas-kafka";
-    step.check(&mut debug_build::build(Members::All, &["--bin", CONNECTOR]))?;
+    step.check(&mut DebugBuild::Workspace.build(&["--bin", CONNECTOR]))?;
     tests.env(CONNECTOR_BINARY, debug_build::binary(CONNECTOR));
     Ok(())
 }
@@ -189,10 +199,25 @@ fn provide_ebpf_programs(tests: &mut Command) {
 /// Wraps `tests` in the tool of `tests/cluster`, which starts a cluster for them if none is
 /// running.
 fn on_a_cluster(step: &Step, tests: &Command, options: &[String]) -> Result<Command> {
-    const TOOL: &str = "slimfaas-test-cluster";
-    step.check(&mut debug_build::build(Members::All, &["--bin", TOOL]))?;
-
-    let mut tool = Command::new(debug_build::binary(TOOL));
+    let mut tool = cluster_tool(step)?;
     tool.arg("run-tests").args(options);
     Ok(wrap(tool, tests))
+}
+
+/// Builds an image of `gateway`, and passes its archive to the Compose suite.
+fn provide_image(step: &Step, gateway: &Path, tests: &mut Command) -> Result<()> {
+    let mut tool = cluster_tool(step)?;
+    step.check(tool.args(["image", "slimfaas"]).env(BINARY, gateway))?;
+    tests.env(
+        "SLIMFAAS_IMAGE_ARCHIVE",
+        target_dir().join("images/slimfaas.tar"),
+    );
+    Ok(())
+}
+
+/// Builds the tool of `tests/cluster`, and returns its command.
+fn cluster_tool(step: &Step) -> Result<Command> {
+    const TOOL: &str = "slimfaas-test-cluster";
+    step.check(&mut DebugBuild::Workspace.build(&["--bin", TOOL]))?;
+    Ok(Command::new(debug_build::binary(TOOL)))
 }

@@ -5,20 +5,19 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use serde::Deserialize;
-use xtask::cargo::{cargo, repository};
+use xtask::cargo::cargo;
 use xtask::packages::output;
-
-use crate::debug_build::Members;
 
 /// The black-box suites in `tests/tests`. Their scheduling rules are in `.config/nextest.toml`.
 pub(super) const SUITES: &[&str] = &[
     LOOPBACK,
-    "compat",
+    COMPAT,
     "protocol",
     "fastapi",
     "applications",
     "dashboard",
-    "manifests",
+    MANIFESTS,
+    COMPOSE,
     "promql",
     "kafka",
     "hostile",
@@ -27,6 +26,12 @@ pub(super) const SUITES: &[&str] = &[
     E2E,
 ];
 /// The suite that needs nothing but the gateway.
+pub(super) const COMPAT: &str = "compat";
+/// The suite that renders the charts.
+pub(super) const MANIFESTS: &str = "manifests";
+/// The suite that needs Docker and the gateway's image.
+pub(super) const COMPOSE: &str = "compose";
+/// The largest suite without a cluster.
 pub(super) const LOOPBACK: &str = "loopback";
 /// The suite that loads eBPF programs.
 pub(super) const KERNEL: &str = "kernel";
@@ -45,20 +50,6 @@ impl Metadata {
     fn read() -> Result<Self> {
         let json = output(&mut cargo(&["metadata", "--no-deps", "--format-version=1"]))?;
         serde_json::from_str(&json).context("unexpected output of cargo metadata")
-    }
-
-    /// Describes each package of the repository that is outside the workspace.
-    fn missing_members(&self) -> Result<Vec<String>> {
-        let files = crate::tidy::tracked_files(&repository())?;
-
-        let mut missing = Vec::new();
-        for file in files.iter().filter(|file| file.ends_with("/Cargo.toml")) {
-            let mut manifests = self.packages.iter().map(|package| &package.manifest_path);
-            if !manifests.any(|manifest| manifest.ends_with(file)) {
-                missing.push(format!("{file}, which is not a member of the workspace"));
-            }
-        }
-        Ok(missing)
     }
 }
 
@@ -104,7 +95,9 @@ fn owner(package: &str, target: &CargoTarget, has_tests: bool) -> Option<Owner> 
         ("bench" | "custom-build", _) if !has_tests => Some(Owner::Build),
         ("lib" | "bin", _) => Some(Owner::UnitTests),
         ("test", "slimfaas-tests") if SUITES.contains(&&*target.name) => Some(Owner::Suites),
-        ("test", "slimfaas-sim") if target.name == SIMULATION => Some(Owner::Simulation),
+        ("test", "slimfaas-sim" | "slimfaas-sleep-sim") if target.name == SIMULATION => {
+            Some(Owner::Simulation)
+        }
         ("test", "slimfaas-tests" | "slimfaas-sim") => None,
         ("test", _) => Some(Owner::IntegrationTests),
         _ => None,
@@ -113,38 +106,47 @@ fn owner(package: &str, target: &CargoTarget, has_tests: bool) -> Option<Owner> 
 
 /// The targets that steps have to select by name.
 pub(super) struct Targets {
-    pub(super) members: Members,
-    pub(super) integration_tests: Vec<String>,
+    /// The `Cargo.toml` of each package that is not a default member.
+    pub(super) other_manifests: Vec<PathBuf>,
+    /// The integration tests of the default members.
+    integration_tests: Vec<String>,
     pub(super) fuzz_targets: Vec<String>,
 }
 
 impl Targets {
-    /// Reads the targets of `members`.
-    ///
-    /// Fails if any target belongs to no step, or if the repository has a package outside the
-    /// workspace.
-    pub(super) fn read(members: Members) -> Result<Self> {
+    /// Returns the Cargo options that select the unit and integration tests of the default members.
+    pub(super) fn unit_tests(&self) -> Vec<&str> {
+        let mut options = vec!["--lib", "--bins"];
+        for name in &self.integration_tests {
+            options.extend(["--test", name]);
+        }
+        options
+    }
+
+    /// Fails if any target belongs to no step.
+    pub(super) fn read() -> Result<Self> {
         let metadata = Metadata::read()?;
         let mut targets = Self {
-            members,
+            other_manifests: Vec::new(),
             integration_tests: Vec::new(),
             fuzz_targets: Vec::new(),
         };
-        let mut unassigned = metadata.missing_members()?;
+        let mut unassigned = Vec::new();
 
         for package in &metadata.packages {
-            let is_selected =
-                members == Members::All || metadata.workspace_default_members.contains(&package.id);
+            let is_default = metadata.workspace_default_members.contains(&package.id);
+            if !is_default {
+                targets.other_manifests.push(package.manifest_path.clone());
+            }
 
             for target in &package.targets {
                 let contains_tests = has_tests(&target.src_path)?;
                 match owner(&package.name, target, contains_tests) {
-                    Some(Owner::IntegrationTests) if is_selected => {
+                    Some(Owner::IntegrationTests) if is_default => {
                         targets.integration_tests.push(target.name.clone())
                     }
                     Some(Owner::Fuzzing) => targets.fuzz_targets.push(target.name.clone()),
-                    // Unselected integration tests are left out, and the other steps find their
-                    // targets without a list of names.
+                    // The other steps find their targets without a list of names.
                     Some(_) => {}
                     None => unassigned.push(format!(
                         "{} `{}` of {}",

@@ -50,6 +50,11 @@ pub(super) const TOOLS: &[Tool] = &[
         binary: "crane",
     },
     Tool {
+        name: "docker-compose",
+        package: "docker-compose=5.5.1",
+        binary: "docker-compose",
+    },
+    Tool {
         name: "gitea",
         package: "gitea=1.25.5",
         binary: "gitea",

@@ -1,7 +1,9 @@
 //! Finds the gateway that a command addresses, and sends requests to it.
 
+#[cfg(feature = "kubernetes")]
+mod port_forward;
+
 use std::fs;
-use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -14,13 +16,12 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use slimfaas_model::spec::UpstreamProtocol;
+use slimfaas_platform::net;
 use slimfaas_platform::net::client::{self, OpenResponse};
-use slimfaas_platform::net::{self, TcpListener};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::cluster::{RemoteCluster, RemoteError, RemoteGateway};
-use crate::output::{note, print, printable};
+use crate::output::{print, printable};
 use crate::project::{self, LocalEndpoint};
 use crate::received;
 
@@ -59,8 +60,11 @@ pub(super) struct ClusterOptions {
 }
 
 impl ClusterOptions {
-    pub(super) async fn connect(&self) -> Result<RemoteCluster, RemoteError> {
-        RemoteCluster::connect(self.context.clone(), self.namespace.clone()).await
+    /// Finds no cluster, since this build cannot read a kubeconfig.
+    #[cfg(not(feature = "kubernetes"))]
+    async fn locate(&self) -> Result<Option<GatewayLocation>> {
+        ensure!(!self.is_given(), crate::NO_KUBERNETES);
+        Ok(None)
     }
 
     fn is_given(&self) -> bool {
@@ -76,7 +80,8 @@ pub(super) struct NotFound(pub(super) String);
 /// The place at which the options look for a gateway.
 pub(super) enum GatewayLocation {
     Url(Uri),
-    Cluster(RemoteCluster),
+    #[cfg(feature = "kubernetes")]
+    Cluster(crate::cluster::RemoteCluster),
 }
 
 /// The address of a gateway, and the token for it.
@@ -103,9 +108,14 @@ impl GatewayOptions {
     }
 
     /// Connects to the selected gateway. On Kubernetes, `port_name` selects the pod's port.
+    #[cfg_attr(
+        not(feature = "kubernetes"),
+        expect(unused_variables, reason = "only pods have named ports")
+    )]
     pub(super) async fn connect_to(&self, port_name: &'static str) -> Result<GatewayConnection> {
         match self.locate().await? {
             GatewayLocation::Url(url) => self.connect_directly(url),
+            #[cfg(feature = "kubernetes")]
             GatewayLocation::Cluster(cluster) => self.forward_port(&cluster, port_name).await,
         }
     }
@@ -114,28 +124,22 @@ impl GatewayOptions {
     /// the one at `--url`, the local one, the one in the kubeconfig's cluster, or the one at the
     /// default URL.
     pub(super) async fn locate(&self) -> Result<GatewayLocation> {
-        if self.cluster.is_given() {
-            return Ok(GatewayLocation::Cluster(self.cluster.connect().await?));
+        if !self.cluster.is_given() {
+            if let Some(url) = self.url.clone().or_else(local_url) {
+                return Ok(GatewayLocation::Url(url));
+            }
+
+            // A command in a project's directory must not reach a cluster just because the local
+            // gateway has stopped.
+            ensure!(
+                !project::exists_here(),
+                "no gateway runs for this directory; start it with `slimfaas local up` or \
+                 `slimfaas local run`, or select one with --namespace or --url"
+            );
         }
 
-        if let Some(url) = self.url.clone().or_else(local_url) {
-            return Ok(GatewayLocation::Url(url));
-        }
-
-        // A command in a project's directory must not reach a cluster just because the local
-        // gateway has stopped.
-        ensure!(
-            !project::exists_here(),
-            "no gateway runs for this directory; start it with `slimfaas local up` or \
-             `slimfaas local run`, or select one with --namespace or --url"
-        );
-
-        match self.cluster.connect().await {
-            Ok(cluster) => Ok(GatewayLocation::Cluster(cluster)),
-            // There is no usable kubeconfig.
-            Err(RemoteError::Config(_)) => Ok(GatewayLocation::Url(Uri::from_static(DEFAULT_URL))),
-            Err(error) => Err(error.into()),
-        }
+        let cluster = self.cluster.locate().await?;
+        Ok(cluster.unwrap_or(GatewayLocation::Url(Uri::from_static(DEFAULT_URL))))
     }
 
     pub(super) fn connect_directly(&self, url: Uri) -> Result<GatewayConnection> {
@@ -144,50 +148,6 @@ impl GatewayOptions {
             token: token(self.token_file.as_deref(), &url)?,
             url,
             forwarding: JoinSet::new(),
-        })
-    }
-
-    /// Forwards a free local port to the named port of a gateway's pod.
-    pub(super) async fn forward_port(
-        &self,
-        cluster: &RemoteCluster,
-        port_name: &'static str,
-    ) -> Result<GatewayConnection> {
-        let gateway = timeout(TIMEOUT, cluster.gateway())
-            .await
-            .context("the Kubernetes API server does not respond")??;
-        GatewayConnection::forward(gateway, port_name, self.token_file.as_deref()).await
-    }
-}
-
-impl GatewayConnection {
-    /// Connects through a port-forward, with the token in `token_file` or else that of the cluster.
-    pub(super) async fn forward(
-        gateway: RemoteGateway,
-        port_name: &'static str,
-        token_file: Option<&Path>,
-    ) -> Result<Self> {
-        let name = format!("the namespace {}", gateway.namespace());
-        let token = match token_file {
-            Some(file) => Some(read_token(file)?),
-            None => gateway.token().await,
-        };
-
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
-        let local_port = listener.local_addr()?.port();
-        let url = format!("http://localhost:{local_port}").parse()?;
-
-        // The connection owns this set, so that dropping it stops the forwarding.
-        let mut forwarding = JoinSet::new();
-        forwarding.spawn(gateway.forward(port_name, listener, |error| {
-            note(&format!("port-forward failed: {error}"))
-        }));
-
-        Ok(Self {
-            url,
-            token,
-            name,
-            forwarding,
         })
     }
 }

@@ -6,24 +6,31 @@
 //! `output`, `why` and `exit`. Commands that run a gateway leave that to the binary's [`Launcher`].
 //!
 //! `cluster` reaches a Kubernetes cluster from outside, and `mailbox` its gateways without the admin
-//! token. `manifests` has the rules of `check`.
+//! token. `manifests` has the rules of `check`. These modules and their commands need the Cargo
+//! feature `kubernetes`.
 #![deny(missing_docs, clippy::missing_errors_doc)]
 
+#[cfg(feature = "kubernetes")]
 mod check;
+#[cfg(feature = "kubernetes")]
 mod cluster;
+#[cfg(feature = "kubernetes")]
 mod cluster_test;
 mod connection;
 mod example;
 mod exit;
 mod launcher;
 mod local;
+#[cfg(feature = "kubernetes")]
 mod mailbox;
+#[cfg(feature = "kubernetes")]
 mod manifests;
 mod output;
 mod project;
 mod publish;
 mod received;
 mod remote;
+#[cfg(feature = "kubernetes")]
 mod restore;
 mod store;
 mod why;
@@ -36,9 +43,6 @@ use clap::{CommandFactory, Parser, Subcommand};
 use slimfaas_local::child;
 use tokio::runtime::{self, Runtime};
 
-use crate::check::CheckArguments;
-use crate::cluster_test::TestArguments;
-use crate::cluster_test::pod::TestPodCommand;
 use crate::example::command::{ExampleFunctionArguments, ExampleJobArguments};
 use crate::exit::EXIT_NOT_STARTED;
 pub use crate::exit::{CliFailure, problems_error};
@@ -47,6 +51,10 @@ use crate::local::LocalCommand;
 use crate::publish::PublishArguments;
 use crate::remote::RemoteCommand;
 use crate::store::StoreCommand;
+
+/// The error of a build without the Cargo feature `kubernetes`, when a command needs a cluster.
+pub const NO_KUBERNETES: &str =
+    "this build has no Kubernetes support; build it without `--no-default-features`";
 
 /// Scales Kubernetes workloads and local processes to zero, and starts them on the HTTP call that
 /// needs them.
@@ -75,12 +83,21 @@ enum GatewayCommand {
     /// It examines annotations, ports, RBAC, storage, node agents and ingresses. The exit code is 1
     /// if there are errors.
     #[command(after_help = check::EXAMPLES)]
-    Check(CheckArguments),
+    #[cfg(feature = "kubernetes")]
+    Check(check::CheckArguments),
     /// Try sleep, wakes, freezing, access control and queues on your cluster.
     ///
     /// It runs pods of the gateway's image in temporary namespaces for about two minutes, and deletes
     /// them, also after Ctrl-C. The exit code is 1 if a check fails.
-    Test(TestArguments),
+    #[cfg(feature = "kubernetes")]
+    Test(cluster_test::TestArguments),
+    /// Not available: this build has no Kubernetes support.
+    #[cfg(not(feature = "kubernetes"))]
+    #[command(name = "check", aliases = ["test", "restore-workloads"], hide = true)]
+    NeedsKubernetes {
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+        arguments: Vec<OsString>,
+    },
     /// Publish a CloudEvent to a gateway, and show the result of each delivery.
     ///
     /// The exit code is 0 if every subscriber received the event, and 1 otherwise. Try it:
@@ -96,6 +113,7 @@ enum GatewayCommand {
     ///
     /// The gateways put nothing to sleep afterwards. It reads their options, so run it as
     /// `kubectl exec statefulset/slimfaas -- slimfaas restore-workloads`. Helm runs it by itself.
+    #[cfg(feature = "kubernetes")]
     RestoreWorkloads {
         /// Prepare an upgrade: restore only what the installed gateways can wake, and gateways with
         /// the options of this process cannot.
@@ -110,7 +128,8 @@ enum GatewayCommand {
     ExampleJob(ExampleJobArguments),
     /// Run the program of a pod; used internally by `test`.
     #[command(subcommand, hide = true)]
-    TestPod(TestPodCommand),
+    #[cfg(feature = "kubernetes")]
+    TestPod(cluster_test::pod::TestPodCommand),
     /// Execute a replica's command; used internally by `local up`.
     #[command(name = child::SUBCOMMAND, hide = true)]
     LocalChild {
@@ -137,13 +156,20 @@ fn execute(command: GatewayCommand, launcher: &dyn Launcher) -> Result<(), CliFa
         GatewayCommand::Gateway => launcher.serve(control_runtime()?),
         GatewayCommand::Local(command) => local::run(command, launcher),
         GatewayCommand::Remote(command) => block_on(remote::run(command)),
+        #[cfg(feature = "kubernetes")]
         GatewayCommand::Check(arguments) => block_on(check::run(arguments)),
+        #[cfg(feature = "kubernetes")]
         GatewayCommand::Test(arguments) => block_on(cluster_test::run(arguments)),
+        #[cfg(feature = "kubernetes")]
         GatewayCommand::TestPod(command) => block_on(cluster_test::pod::run(command)),
         GatewayCommand::Publish(arguments) => block_on(publish::run(*arguments)),
         GatewayCommand::Store(command) => store::run(control_runtime()?, launcher, command),
+        #[cfg(feature = "kubernetes")]
         GatewayCommand::RestoreWorkloads { dropped: false } => block_on(restore::all()),
+        #[cfg(feature = "kubernetes")]
         GatewayCommand::RestoreWorkloads { dropped: true } => block_on(restore::dropped()),
+        #[cfg(not(feature = "kubernetes"))]
+        GatewayCommand::NeedsKubernetes { .. } => Err(anyhow::anyhow!(NO_KUBERNETES).into()),
         GatewayCommand::Completion { shell } => print_completion(shell),
         GatewayCommand::ExampleFunction(arguments) => {
             block_on(example::command::run_function(arguments))

@@ -1,47 +1,42 @@
 //! Sends a command for a function or a group: over HTTP, or through the mailbox of its namespace if
 //! the user has no admin token.
 
+#[cfg(feature = "kubernetes")]
+mod kubernetes;
+
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::Result;
 use http::Method;
 use serde::de::DeserializeOwned;
-use slimfaas_api::command::{CommandReply, SubjectCommand, SubjectKind, SubjectVerb};
+use slimfaas_api::command::{SubjectCommand, SubjectKind, SubjectVerb};
 
-use crate::connection::{GatewayConnection, GatewayLocation, GatewayOptions, NotFound, encoded};
-use crate::mailbox::Mailbox;
-use crate::output::printable;
+use crate::connection::{GatewayConnection, GatewayLocation, GatewayOptions, encoded};
 
 pub(super) enum CommandChannel {
     Http(GatewayConnection),
-    Mailbox(Mailbox),
+    #[cfg(feature = "kubernetes")]
+    Mailbox(crate::mailbox::Mailbox),
 }
 
 impl CommandChannel {
+    #[cfg_attr(
+        not(feature = "kubernetes"),
+        expect(unused_variables, reason = "the subject only selects a mailbox")
+    )]
     pub(super) async fn open(options: &GatewayOptions, subject: &str) -> Result<Self> {
-        let cluster = match options.locate().await? {
-            GatewayLocation::Url(url) => return options.connect_directly(url).map(Self::Http),
-            GatewayLocation::Cluster(cluster) => cluster,
-        };
-
-        let forwarded = options.forward_port(&cluster, "http").await;
-        let has_token = forwarded
-            .as_ref()
-            .is_ok_and(|gateway| gateway.token.is_some());
-        if !has_token && let Some(mailbox) = cluster.mailbox(subject).await? {
-            return Ok(Self::Mailbox(mailbox));
+        match options.locate().await? {
+            GatewayLocation::Url(url) => options.connect_directly(url).map(Self::Http),
+            #[cfg(feature = "kubernetes")]
+            GatewayLocation::Cluster(cluster) => kubernetes::open(options, &cluster, subject).await,
         }
-
-        forwarded.map(Self::Http).context(
-            "found neither a gateway, nor functions in a namespace that you may edit; check \
-             --namespace",
-        )
     }
 
     /// Returns whether an unknown name may be that of a Kubernetes object that is just being created.
     pub(super) fn may_lag(&self) -> bool {
         match self {
             Self::Http(gateway) => gateway.is_forwarded_with_token(),
+            #[cfg(feature = "kubernetes")]
             Self::Mailbox(_) => true,
         }
     }
@@ -50,11 +45,12 @@ impl CommandChannel {
         match self {
             Self::Http(_) => Duration::from_millis(500),
             // Each poll takes three writes to the API server.
+            #[cfg(feature = "kubernetes")]
             Self::Mailbox(_) => Duration::from_secs(2),
         }
     }
 
-    /// Fails with [`NotFound`] if the subject does not exist.
+    /// Fails with [`NotFound`](crate::connection::NotFound) if the subject does not exist.
     pub(super) async fn send<T: DeserializeOwned>(
         &self,
         verb: SubjectVerb,
@@ -73,14 +69,8 @@ impl CommandChannel {
                 let (method, path) = route(&command);
                 gateway.send(method, &path, &subject).await
             }
-            Self::Mailbox(mailbox) => match mailbox.send(&command).await? {
-                CommandReply::Done(body) => Ok(serde_json::from_value(body)?),
-                CommandReply::Failed(reason) => bail!(printable(&reason)),
-                CommandReply::NotFound => bail!(NotFound(format!(
-                    "{subject} does not exist in the namespace {}; name one of its workloads",
-                    mailbox.namespace
-                ))),
-            },
+            #[cfg(feature = "kubernetes")]
+            Self::Mailbox(mailbox) => kubernetes::send(mailbox, &command, &subject).await,
         }
     }
 }

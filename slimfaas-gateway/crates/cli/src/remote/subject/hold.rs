@@ -31,17 +31,12 @@ impl HoldOptions {
     }
 }
 
-/// Parses a duration as kubectl does.
 fn parse_duration(text: &str) -> Result<Duration> {
     const EXPECTED: &str = "expected a duration from 1s to 168h, such as 3h or 1h30m";
 
-    let parsed: kube::core::Duration = text.parse().context(EXPECTED)?;
-    let duration = Duration::from(parsed);
+    let duration = humantime::parse_duration(text).context(EXPECTED)?;
     let allowed = Duration::from_secs(1)..=HOLD_DURATION_MAX;
-    ensure!(
-        !parsed.is_negative() && allowed.contains(&duration),
-        EXPECTED
-    );
+    ensure!(allowed.contains(&duration), EXPECTED);
     Ok(duration)
 }
 

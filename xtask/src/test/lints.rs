@@ -1,0 +1,47 @@
+//! The checks that need no build. Clippy and rustdoc are part of the debug build.
+
+use anyhow::Result;
+use xtask::cargo::{cargo, in_repository, repository, target_dir};
+use xtask::tools;
+
+use super::steps::{Step, Steps};
+use crate::tidy;
+
+pub(super) fn run(steps: &Steps) {
+    steps.run("format", |step| {
+        step.check(&mut cargo(&["fmt", "--all", "--check"]))
+    });
+    steps.run("tidy", |_| tidy::run());
+    steps.run("dependencies", |step| {
+        deny(step, &["bans", "licenses", "sources"])
+    });
+    steps.run("book, links and workflows", book_and_workflows);
+}
+
+/// Runs these `checks` of cargo-deny.
+pub(super) fn deny(step: &Step, checks: &[&str]) -> Result<()> {
+    let mut deny = in_repository(&tools::ensure_prebuilt("cargo-deny")?);
+    step.check(deny.arg("check").args(checks))
+}
+
+fn book_and_workflows(step: &Step) -> Result<()> {
+    let files = tidy::tracked_files(&repository())?;
+
+    let mut mdbook = in_repository(&tools::ensure_prebuilt("mdbook")?);
+    mdbook.args(["build", "docs", "--dest-dir"]);
+    step.check(mdbook.arg(target_dir().join("book")))?;
+
+    // Files in `src` are parts of generated pages.
+    let pages = files
+        .iter()
+        .filter(|file| file.ends_with(".md") && !file.contains("/src/"));
+    let mut lychee = in_repository(&tools::ensure_prebuilt("lychee")?);
+    lychee.args(["--offline", "--include-fragments", "--no-progress"]);
+    step.check(lychee.args(pages))?;
+
+    let workflows = files
+        .iter()
+        .filter(|file| file.starts_with(".github/workflows/"));
+    let mut actionlint = in_repository(&tools::ensure_prebuilt("actionlint")?);
+    step.check(actionlint.args(workflows))
+}

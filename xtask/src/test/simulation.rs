@@ -1,0 +1,69 @@
+//! The seeds that each tier simulates. `docs/internals/simulation.md` describes the simulations.
+
+use std::ops::RangeInclusive;
+use std::process::Command;
+
+use anyhow::Result;
+use xtask::cargo::cargo;
+
+use super::debug_build::{self, DebugBuild};
+use super::steps::Step;
+use super::targets::SIMULATION;
+
+/// The binary that simulates clusters. A seed takes several seconds of CPU time.
+const CLUSTERS: &str = "slimfaas-sim";
+/// The binary that simulates groups. A seed takes less than a second of CPU time.
+const GROUPS: &str = "slimfaas-sleep-sim";
+/// The Cargo options that select both binaries.
+pub(super) const BINARIES: [&str; 4] = ["--bin", CLUSTERS, "--bin", GROUPS];
+
+/// Runs the seeds of the quick tier. [`BINARIES`] must have been built.
+pub(super) fn short(step: &Step) -> Result<()> {
+    // Every fourth seed has keyed, ordered and delayed calls.
+    simulate(step, CLUSTERS, 4..=5)?;
+    simulate(step, GROUPS, 1..=20)
+}
+
+/// Runs the seeds that the presubmit adds. [`BINARIES`] must have been built.
+pub(super) fn presubmit(step: &Step) -> Result<()> {
+    simulate(step, CLUSTERS, 1..=3)
+}
+
+/// Runs the seeds that `--all` adds, and the tests that search for planted bugs.
+pub(super) fn long(step: &Step) -> Result<()> {
+    // These make a seed more than twice as fast, which pays for their compilation only here.
+    const OPTIMIZATIONS: [&str; 2] = [
+        "--config=profile.dev.package.redb.opt-level=1",
+        "--config=profile.dev.package.slimfaas-sim.opt-level=2",
+    ];
+    let build = DebugBuild::Workspace;
+    step.tests(build.test(&["--test", SIMULATION]).args(OPTIMIZATIONS))?;
+
+    step.check(build.build(&BINARIES).args(OPTIMIZATIONS))?;
+    simulate(step, CLUSTERS, 6..=80)?;
+    simulate(step, GROUPS, 21..=120)
+}
+
+pub(super) fn soak(step: &Step) -> Result<()> {
+    const SEEDS: &str = "--seeds=2000";
+    step.check(of_clusters().arg(SEEDS))?;
+    step.check(of_groups().arg(SEEDS))
+}
+
+/// Returns the command of `cargo xtask sim`, which is optimized for many seeds.
+pub(crate) fn of_clusters() -> Command {
+    cargo(&["run", "--profile", "sim", "--package", CLUSTERS, "--"])
+}
+
+/// Returns the command of `cargo xtask sleep-sim`. An optimized build of the Kubernetes crates would
+/// take longer than it saves.
+pub(crate) fn of_groups() -> Command {
+    cargo(&["run", "--bin", GROUPS, "--"])
+}
+
+fn simulate(step: &Step, binary: &str, seeds: RangeInclusive<u32>) -> Result<()> {
+    let mut command = Command::new(debug_build::binary(binary));
+    command.arg(format!("--seed={}", seeds.start()));
+    command.arg(format!("--seeds={}", seeds.count()));
+    step.check(&mut command)
+}

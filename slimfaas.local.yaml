@@ -68,6 +68,9 @@ functions:
       SlimFaas/TimeoutSecondBeforeSetReplicasMin: "30"
       # A call to fibonacci3 starts fibonacci2 too, and fibonacci3 once that is ready.
       SlimFaas/DependsOn: fibonacci2
+      # Every replica gets the requests to /publish-event/sold. If none runs, the event starts one.
+      SlimFaas/SubscribeEvents: Public:sold
+      SlimFaas/WakeOnEvent: "true"
       # One asynchronous call each night.
       SlimFaas/ScheduledCalls: '[{"Schedule": "0 4 * * *", "Method": "GET", "Path": "/hello/night"}]'
 

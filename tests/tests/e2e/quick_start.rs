@@ -25,9 +25,10 @@ const GATEWAY_IMAGE: &str = "slimfaas:0.1.0";
 const AGENTS_NAMESPACE: &str = "namespace/slimfaas-agents";
 
 /// The other objects that the pages create.
-const OBJECTS: [&str; 6] = [
+const OBJECTS: [&str; 7] = [
     "namespace/slimfaas",
     "namespace/staging",
+    "namespace/demo",
     "namespace/shop",
     "namespace/builds",
     "pod/client",
@@ -95,7 +96,7 @@ impl QuickStart {
         let Some(cluster) = Cluster::for_test(TEST, ClusterAccess::Held) else {
             return Ok(None);
         };
-        let found = HostPrograms::find();
+        let found = HostPrograms::find_python_and(&["redis-server"]);
         let Ok(host) = found.inspect_err(|error| skip_or_fail("e2e", TEST, error)) else {
             return Ok(None);
         };
@@ -114,7 +115,7 @@ impl QuickStart {
             clone,
             host,
         };
-        for example in ["staging", "private", "webhook"] {
+        for example in ["staging", "function", "private", "webhook"] {
             start.copy_manifest(&format!("{example}/{example}.yaml"))?;
         }
         Ok(Some(start))

@@ -16,7 +16,9 @@ mod compat {
     mod jobs;
     mod local;
     mod queues;
+    mod retries;
     mod status;
+    mod stored_events;
     mod unsupported;
     mod wake;
 }

@@ -8,6 +8,7 @@ mod manifests {
     mod dockerfile;
     mod metrics;
     mod other_systems;
+    mod restore;
     mod scheduling;
 }
 

@@ -13,7 +13,7 @@ use slimfaas_tests::tools;
 use crate::{find, renderer};
 
 /// Renders a chart with its hooks, which a plain `helm template` omits.
-fn render_with_hooks(chart: &Path, values: &Value) -> Result<Vec<Value>> {
+pub(super) fn render_with_hooks(chart: &Path, values: &Value) -> Result<Vec<Value>> {
     let scratch = Scratch::new("values")?;
     let file = scratch.path().join("values.json");
     fs::write(&file, values.to_string())?;

@@ -577,3 +577,89 @@ fn the_ports_of_an_operator_get_no_calls_while_a_slice_names_them() {
     assert_eq!(impact, PolicyImpact::Node);
     assert!(!plan(&mut observed).maps.ports.contains_key(&port));
 }
+
+#[test]
+fn a_guard_follows_the_access_rules_of_its_pod() {
+    let mut access = pod(10, ["n1", "shop", "orders"], private()).access.unwrap();
+
+    for (is_guarded, is_gateways_only, expected) in [
+        (false, false, GuardFlags::OPEN),
+        (false, true, GuardFlags::OPEN),
+        (true, false, GuardFlags::default()),
+        (true, true, GuardFlags::GATEWAYS_ONLY),
+    ] {
+        access.is_guarded = is_guarded;
+        access.is_gateways_only = is_gateways_only;
+        assert_eq!(guard_flags(&access), expected, "{access:?}");
+    }
+}
+
+#[test]
+fn a_scrape_port_gets_no_calls_unless_it_also_serves_the_function() {
+    let mut orders = pod(10, ["n1", "shop", "orders"], private());
+    let access = orders.access.as_mut().unwrap();
+    access.open_ports = vec![22];
+    access.scrape_ports = vec![80, 9090];
+    access.call_ports = vec![80];
+    let mut observed = node();
+    put(&mut observed, 10, orders);
+
+    let ports = plan(&mut observed).maps.ports;
+
+    for (port, expected) in [
+        (22, PortFlags::OPEN),
+        (80, PortFlags::SCRAPE),
+        (9090, PortFlags::SCRAPE.with(PortFlags::NO_CALLS)),
+    ] {
+        assert_eq!(ports[&PortKey::new(10, port)], expected, "{port}");
+    }
+}
+
+#[test]
+fn the_flags_of_a_workload_follow_its_role_and_trust() {
+    let proxy = IdentityFlags::UNTRUSTED.with(IdentityFlags::INGRESS);
+
+    for (namespace, name, is_function, trust, expected) in [
+        (
+            "shop",
+            "web",
+            false,
+            Trust::Trusted,
+            IdentityFlags::default(),
+        ),
+        (
+            "shop",
+            "web",
+            true,
+            Trust::Untrusted,
+            IdentityFlags::UNTRUSTED,
+        ),
+        ("shop", "web", false, Trust::Untrusted, proxy),
+        (
+            "shop",
+            "faas",
+            false,
+            Trust::Trusted,
+            IdentityFlags::GATEWAY,
+        ),
+        (
+            "system",
+            AGENT_NAME,
+            false,
+            Trust::Trusted,
+            IdentityFlags::AGENT,
+        ),
+    ] {
+        let caller = NodePod {
+            is_function,
+            trust,
+            ..pod(10, ["n2", namespace, name], json!({}))
+        };
+        let owner = caller.owner.clone();
+        let mut observed = node();
+        put(&mut observed, 10, caller);
+
+        let flags = workload_entry(&observed, &owner).flags;
+        assert_eq!(flags, expected, "{name} {is_function} {trust:?}");
+    }
+}

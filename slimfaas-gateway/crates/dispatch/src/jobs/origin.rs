@@ -212,4 +212,41 @@ mod tests {
             false,
         );
     }
+
+    #[test]
+    fn a_trailing_option_rejects_only_external_arguments() {
+        let add_option = |job: &mut JobSpec| job.last_option = Some("-c".to_owned());
+
+        check(Requester::Outside, r#"{"Args": ["a"]}"#, |_| {}, true);
+        check(Requester::Outside, r#"{"Args": ["a"]}"#, add_option, false);
+        check(Requester::Outside, r#"{"Args": []}"#, add_option, true);
+        check(Requester::Outside, "{}", add_option, true);
+        check(Requester::Inside, r#"{"Args": ["a"]}"#, add_option, true);
+    }
+
+    #[test]
+    fn only_an_internal_schedule_keeps_its_image_and_may_use_a_private_job() {
+        let request: RunRequest = serde_json::from_str(r#"{"Image": "tool:1"}"#).unwrap();
+
+        for (requester, visibility, expected) in [
+            (Requester::Inside, Visibility::Public, Some("tool:1")),
+            (Requester::Inside, Visibility::Private, Some("tool:1")),
+            (Requester::Outside, Visibility::Public, Some("report:1")),
+            (Requester::Outside, Visibility::Private, None),
+        ] {
+            let job = JobSpec {
+                image: "report:1".to_owned(),
+                images_whitelist: vec!["tool:*".to_owned()],
+                visibility,
+                ..JobSpec::default()
+            };
+            let origin = RunOrigin::of_schedule(requester);
+
+            let image = origin
+                .resolve(&job, &request)
+                .ok()
+                .map(|(run, _)| run.image);
+            assert_eq!(image.as_deref(), expected, "{origin:?} {visibility:?}");
+        }
+    }
 }

@@ -267,4 +267,29 @@ mod tests {
             assert_eq!(group.is_some(), expected, "{spec} {condition}");
         }
     }
+
+    #[test]
+    fn a_job_runs_until_a_final_condition_is_true_or_it_is_deleted() {
+        for (failed, deleted_at, expected) in [
+            ("False", None, true),
+            ("Unknown", None, true),
+            ("True", None, false),
+            ("False", Some("2026-01-01T00:00:00Z"), false),
+        ] {
+            let mut object = json!({
+                "metadata": {"uid": "u", "namespace": "shop", "name": "report"},
+                "spec": {"suspend": false},
+                "status": {"conditions": [
+                    {"type": "FailureTarget", "status": "True"},
+                    {"type": "Failed", "status": failed},
+                ]},
+            });
+            if let Some(time) = deleted_at {
+                object["metadata"]["deletionTimestamp"] = json!(time);
+            }
+
+            let job = BatchObject::of_running_job(&decoded(&object));
+            assert_eq!(job.is_some(), expected, "{failed} {deleted_at:?}");
+        }
+    }
 }

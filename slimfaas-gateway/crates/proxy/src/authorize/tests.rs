@@ -47,7 +47,12 @@ fn target(pod_port: Option<u16>) -> ServiceTarget {
 }
 
 fn register(registry: &Registry, id: FunctionId, spec: FunctionSpec) -> Arc<Function> {
-    registry.put(FunctionReport {
+    registry.put(report(&id, spec));
+    Arc::clone(registry.view().function(&id).unwrap())
+}
+
+fn report(id: &FunctionId, spec: FunctionSpec) -> FunctionReport {
+    FunctionReport {
         id: id.clone(),
         kind: WorkloadKind::Deployment,
         created: 0,
@@ -58,6 +63,18 @@ fn register(registry: &Registry, id: FunctionId, spec: FunctionSpec) -> Arc<Func
         autoscaler: None,
         workload: Default::default(),
         pods: Vec::new(),
+    }
+}
+
+/// Registers `shop/orders` with one annotation, which may be invalid.
+fn register_annotated(registry: &Registry, key: &str, text: &str) -> Arc<Function> {
+    let id = FunctionId::new("shop", "orders");
+    let given = [(format!("SlimFaas/{key}"), text.to_owned())].into();
+    let (spec, problems) = annotations::parse(&given);
+
+    registry.put(FunctionReport {
+        problems: problems.into(),
+        ..report(&id, spec)
     });
     Arc::clone(registry.view().function(&id).unwrap())
 }
@@ -297,6 +314,115 @@ fn deliveries_and_their_redirects_have_the_permissions_of_the_original_caller() 
 
         let direct = AuthorizedDelivery::new(&function, originator, &private);
         assert_eq!(direct.is_ok(), expected == Ok(true), "{caller:?} {event:?}");
+    }
+}
+
+#[test]
+fn a_subscription_overrides_the_default_visibility_of_a_delivery_but_no_path_rule() {
+    let subscriptions = [
+        ("open", Public),
+        ("closed", Private),
+        ("both", Private),
+        ("both", Public),
+    ];
+
+    for (default_visibility, event, target, is_public) in [
+        (Public, Some("open"), "/", true),
+        (Public, Some("open"), "/admin", false),
+        (Public, Some("open"), "/x/../admin", false),
+        (Public, Some("closed"), "/", false),
+        (Public, Some("both"), "/", true),
+        (Public, Some("both"), "/admin", false),
+        (Public, Some("removed"), "/", true),
+        (Public, Some("removed"), "/admin", false),
+        (Private, Some("open"), "/", true),
+        (Private, Some("open"), "/admin", false),
+        (Private, Some("removed"), "/", false),
+        (Private, None, "/", false),
+    ] {
+        let mut spec = restricted();
+        spec.default_visibility = default_visibility;
+        for (name, visibility) in subscriptions {
+            spec.subscribe_events.push(EventSubscription {
+                event: name.to_owned(),
+                visibility,
+                mode: SubscriptionMode::Stored,
+            });
+        }
+        let function = function(spec);
+        let path = RequestPath::new(target);
+
+        for (caller, expected) in [
+            (Caller::Outside, is_public),
+            (pod("shop", "tracker"), is_public),
+            (pod("shop", "web"), true),
+        ] {
+            let case = format!("{default_visibility:?} {event:?} {target} {caller:?}");
+            let originator = Originator {
+                caller: &caller,
+                event,
+            };
+
+            let direct = AuthorizedDelivery::new(&function, originator, &path);
+            assert_eq!(direct.is_ok(), expected, "{case}");
+
+            let to_root = AuthorizedDelivery::new(&function, originator, &RequestPath::ROOT);
+            let is_redirected = to_root.is_ok_and(|delivery| delivery.allows_redirect(&path));
+            assert_eq!(is_redirected, expected, "{case}");
+        }
+    }
+}
+
+#[test]
+fn a_tcp_function_gets_no_deliveries() {
+    let function = function(FunctionSpec {
+        is_tcp: true,
+        ..FunctionSpec::default()
+    });
+    let originator = Originator {
+        caller: &Caller::Operator,
+        event: None,
+    };
+
+    let delivery = AuthorizedDelivery::new(&function, originator, &RequestPath::ROOT);
+    assert_eq!(delivery.err(), Some(DeliveryDenied::Tcp));
+}
+
+#[test]
+fn a_delivery_waits_if_a_typo_has_made_its_function_private() {
+    let originator = Originator {
+        caller: &Caller::Outside,
+        event: None,
+    };
+
+    for (text, expected) in [
+        ("Public", None),
+        ("Private", Some(DeliveryDenied::Private)),
+        ("Pubic", Some(DeliveryDenied::RulesUnknown)),
+    ] {
+        let function = register_annotated(&Registry::new("shop"), "DefaultVisibility", text);
+
+        let delivery = AuthorizedDelivery::new(&function, originator, &RequestPath::ROOT);
+        assert_eq!(delivery.err(), expected, "{text}");
+    }
+}
+
+#[test]
+fn a_stored_callback_needs_a_receiver_that_is_still_listed() {
+    use DeliveryDenied::{CallbackNotListed, RulesUnknown};
+
+    for (listed, expected) in [
+        ("https://a.test/done", None),
+        ("https://b.test/done,https://a.test/done", None),
+        ("https://a.test/other", Some(CallbackNotListed)),
+        ("https://b.test/done", Some(CallbackNotListed)),
+        ("htps://a.test/done", Some(RulesUnknown)),
+    ] {
+        let registry = Registry::new("shop");
+        let source = register_annotated(&registry, "CallbackUrls", listed);
+
+        let decision = authorize_callback(&registry.view(), &source.id, "https://a.test/done/7");
+        assert_eq!(decision.err(), expected, "{listed}");
     }
 }
 

@@ -142,3 +142,30 @@ fn retry_delay(
         Err(ForwardFailure::Final(_) | ForwardFailure::ClientGone) => None,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rejection::Rejection;
+
+    #[test]
+    fn retries_only_failures_of_the_function() {
+        let delay = Duration::from_secs(3);
+
+        for (rejection, expected) in [
+            (Rejection::StartFailed, Some(delay)),
+            (Rejection::ConnectFailed, Some(delay)),
+            (Rejection::ResponseFailed, Some(delay)),
+            (Rejection::NotFound, None),
+            (Rejection::BodyTooSlow, None),
+            (Rejection::BuffersFull, None),
+            (Rejection::FunctionRemoved, None),
+        ] {
+            let result = Err(ForwardFailure::Final(rejection.clone()));
+            assert_eq!(retry_delay(&result, &[], delay), expected, "{rejection:?}");
+        }
+
+        let abandoned = Err(ForwardFailure::ClientGone);
+        assert_eq!(retry_delay(&abandoned, &[], delay), None);
+    }
+}

@@ -239,13 +239,63 @@ async fn drains_a_victim_while_all_pods_are_busy() {
 
 #[tokio::test(start_paused = true)]
 async fn a_stateful_set_shrinks_down_to_its_highest_busy_pod() {
-    let cluster = Arc::new(TestCluster::new(RemovalOrder::HighestOrdinal));
-    let _call = cluster.call("f-1");
+    for (busy, scaled, serving) in [
+        ("", "1 [f-1, f-2]", "f-0"),
+        ("f-0", "1 [f-1, f-2]", "f-0"),
+        ("f-1", "2 [f-2]", "f-0 f-1"),
+        ("f-2", "", "f-0"),
+        ("f-1 f-2", "", "f-0"),
+    ] {
+        let cluster = Arc::new(TestCluster::new(RemovalOrder::HighestOrdinal));
+        let _calls: Vec<_> = busy
+            .split_whitespace()
+            .map(|pod| cluster.call(pod))
+            .collect();
 
+        let _running = cluster.scale_down(1);
+
+        let requests = cluster.scaled_after(MINUTE).await;
+        assert_eq!(requests.concat(), scaled, "busy: {busy}");
+        assert_eq!(cluster.serving().join(" "), serving, "busy: {busy}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_short_call_causes_no_partial_step() {
+    let cluster = Arc::new(TestCluster::new(RemovalOrder::HighestOrdinal));
+    let call = cluster.call("f-1");
     let _running = cluster.scale_down(1);
 
-    assert_eq!(cluster.scaled_after(MINUTE).await, ["2 [f-2]"]);
-    assert_eq!(cluster.serving(), ["f-0", "f-1"]);
+    sleep(PARTIAL_STEP_AFTER / 2).await;
+    drop(call);
+
+    assert_eq!(cluster.scaled_after(MINUTE).await, ["1 [f-1, f-2]"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stop_waits_for_a_stream_until_the_timeout() {
+    let cluster = Arc::new(TestCluster::new(marked()));
+    let _stream = cluster.call("f-0");
+
+    let _running = cluster.scale_down(0);
+
+    assert!(cluster.scaled_after(29 * MINUTE).await.is_empty());
+    assert_eq!(cluster.serving().len(), 3);
+    assert_eq!(cluster.scaled_after(2 * MINUTE).await, ["0 []"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_drain_ends_when_another_writer_changes_the_replicas() {
+    let cluster = Arc::new(TestCluster::new(RemovalOrder::HighestOrdinal));
+    let _call = cluster.call("f-2");
+    let mut running = cluster.scale_down(2);
+    sleep(MINUTE).await;
+
+    cluster.report(4, &[PodState::Ready, PodState::Ready, PodState::Ready]);
+
+    let result = running.task.join_next().await.unwrap().unwrap();
+    assert!(matches!(result, Err(ScaleError::ReplicasChanged)));
+    assert_eq!(cluster.serving().len(), 3);
 }
 
 #[tokio::test(start_paused = true)]

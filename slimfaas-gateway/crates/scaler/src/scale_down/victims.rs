@@ -165,4 +165,21 @@ mod tests {
         check("a b", &RemovalOrder::Unknown, 2, 1, None);
         check("f-0? f-1*", &RemovalOrder::HighestOrdinal, 2, 1, None);
     }
+
+    #[test]
+    fn a_busy_pod_is_drained_after_the_timeout_unless_a_report_is_due() {
+        let timeout = Duration::from_secs(10);
+        assert!(is_drained(None, Duration::ZERO, timeout));
+
+        for (awaits_report, seconds, expected) in
+            [(false, 10, false), (false, 11, true), (true, 11, false)]
+        {
+            let calls = PodCalls {
+                in_flight: 1,
+                awaits_report,
+            };
+            let actual = is_drained(Some(calls), Duration::from_secs(seconds), timeout);
+            assert_eq!(actual, expected, "{awaits_report} {seconds}");
+        }
+    }
 }

@@ -335,3 +335,105 @@ impl RaftLogStorage<Types> for RaftLog {
         done.map_err(|error| StorageIOError::write_logs(AnyError::new(&error)).into())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use openraft::CommittedLeaderId;
+
+    use super::*;
+    use crate::raft::types::{EntryContent, Membership};
+
+    const TERM: u64 = 5;
+    const THIS_NODE: u64 = 1;
+    const PEER: u64 = 2;
+
+    fn entry(author: u64, index: u64) -> LogEntry {
+        LogEntry {
+            log_id: LogId::new(CommittedLeaderId::new(TERM, author), index),
+            payload: EntryPayload::Normal(EntryContent("command".into())),
+        }
+    }
+
+    /// Returns the cache of a log with the entries 3 to 8, of which 6 to 8 are in memory.
+    fn cache() -> LogCache {
+        let mut cache = LogCache {
+            purged: Some(entry(PEER, 2).log_id),
+            last: None,
+            entries: BTreeMap::new(),
+            bytes: 0,
+        };
+        for index in 6..=8 {
+            cache.push(entry(PEER, index));
+        }
+        cache
+    }
+
+    #[test]
+    fn only_the_leader_of_its_term_reports_an_entry_before_the_sync() {
+        for (author, vote, expected) in [
+            (THIS_NODE, Some(Vote::new_committed(TERM, THIS_NODE)), true),
+            (THIS_NODE, Some(Vote::new(TERM + 1, THIS_NODE)), false),
+            (THIS_NODE, Some(Vote::new_committed(TERM + 1, PEER)), false),
+            (THIS_NODE, None, false),
+            (PEER, Some(Vote::new_committed(TERM, PEER)), false),
+            (PEER, Some(Vote::new_committed(TERM + 1, THIS_NODE)), false),
+        ] {
+            let is_early = may_report_early(THIS_NODE, vote, &entry(author, 1));
+            assert_eq!(is_early, expected, "{author} {vote:?}");
+        }
+    }
+
+    #[test]
+    fn a_membership_change_is_reported_only_after_the_sync() {
+        let vote = Some(Vote::new_committed(TERM, THIS_NODE));
+
+        for (payload, expected) in [
+            (EntryPayload::Blank, true),
+            (EntryPayload::Membership(Membership::default()), false),
+        ] {
+            let entry = LogEntry {
+                payload,
+                ..entry(THIS_NODE, 1)
+            };
+            assert_eq!(may_report_early(THIS_NODE, vote, &entry), expected);
+        }
+    }
+
+    #[test]
+    fn splits_a_range_between_the_disk_and_the_cache() {
+        for (range, on_disk, in_memory) in [
+            (0..20, 3..6, vec![6, 7, 8]),
+            (4..5, 4..5, vec![]),
+            (5..7, 5..6, vec![6]),
+            (7..8, 7..7, vec![7]),
+            (0..2, 3..3, vec![]),
+            (9..20, 9..9, vec![]),
+        ] {
+            let (disk_range, cached) = cache().lookup(range.clone());
+
+            let indices: Vec<u64> = cached.iter().map(|entry| entry.log_id.index).collect();
+            assert_eq!((disk_range, indices), (on_disk, in_memory), "{range:?}");
+        }
+    }
+
+    #[test]
+    fn evicts_only_durable_entries_over_the_limit() {
+        let size = wire::entry_size(&entry(PEER, 1));
+
+        for (durable, entries_max, first_kept) in [
+            (None, 0, Some(6)),
+            (Some(5), 0, Some(6)),
+            (Some(6), 0, Some(7)),
+            (Some(8), 0, None),
+            (Some(8), 2, Some(7)),
+            (Some(8), 3, Some(6)),
+        ] {
+            let mut cache = cache();
+            cache.evict(durable, entries_max * size);
+
+            let first = cache.entries.keys().next().copied();
+            assert_eq!(first, first_kept, "{durable:?} {entries_max}");
+            assert_eq!(cache.bytes, cache.entries.len() * size);
+        }
+    }
+}

@@ -181,6 +181,40 @@ fn retries_until_dead_and_replays() {
 }
 
 #[test]
+fn a_replay_resets_the_counters_of_a_dead_letter_and_keeps_its_history() {
+    let mut machine = Machine::default();
+    machine.apply(0, up(1));
+    machine.apply(0, budget("a", 1));
+    machine.apply(0, enqueue(1, "a"));
+    assert_eq!(machine.reply(0, Command::Replay(id(1))), Reply::Stale);
+    machine.apply(0, complete(1, 1, 422));
+
+    let mut dead = queued_request(&machine.tables, id(1)).unwrap().unwrap();
+    dead.losses = 2;
+    dead.denials = 3;
+    dead.failures = 4;
+    dead.budget_end_ms = 5;
+    dead.last_response_start = "invalid".into();
+    let mut txn = Txn {
+        tables: &mut machine.tables,
+        effects: &mut Vec::new(),
+    };
+    txn.put_request(id(1), &dead).unwrap();
+
+    // Without a slot, no new attempt changes the counters.
+    machine.apply(0, budget("a", 0));
+    assert_eq!(machine.reply(0, Command::Replay(id(1))), Reply::Done);
+
+    let ready = queued_request(&machine.tables, id(1)).unwrap().unwrap();
+    let counters = [ready.tries, ready.losses, ready.denials, ready.failures];
+    assert_eq!(counters, [0; 4]);
+    assert_eq!(ready.budget_end_ms, 0);
+    assert!(ready.last_response_start.is_empty());
+    assert_eq!(ready.attempts, 1);
+    assert_eq!(ready.history.len(), 1);
+}
+
+#[test]
 fn assigns_in_order_of_arrival_to_all_peers() {
     let mut machine = Machine::default();
     for number in 1..=5 {

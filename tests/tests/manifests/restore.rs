@@ -1,0 +1,118 @@
+//! The hooks that start sleeping workloads before the gateways lose the means to wake them.
+
+use std::fs;
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::{Value, json};
+use slimfaas_tests::manifests::charts;
+use slimfaas_tests::process::Scratch;
+
+use super::scheduling::render_with_hooks;
+use crate::{containers, find, renderer};
+
+const UNINSTALL_HOOK: &str = "Job/default/slimfaas-restore";
+const UPGRADE_HOOK: &str = "Job/default/slimfaas-restore-dropped";
+
+const ON_ROLLBACK: &str = "pre-rollback";
+const ON_UPGRADE_TOO: &str = "pre-rollback,pre-upgrade";
+
+fn stateful_set(values: &Value) -> Result<Value> {
+    let [chart, _agent] = charts();
+    let rendered = render_with_hooks(&chart, values)?;
+    find(&rendered, "StatefulSet/default/slimfaas").cloned()
+}
+
+/// Returns the hook's events in an upgrade from the StatefulSet `installed` to `values`. `lookup`
+/// needs a cluster, so a copy of the chart reads the StatefulSet from a file.
+fn hook_events(installed: &Value, values: &Value) -> Result<Value> {
+    const LOOKUP: &str = r#"lookup "apps/v1" "StatefulSet" .Release.Namespace "slimfaas""#;
+    const READ_FILE: &str = r#".Files.Get "installed.json" | fromJson"#;
+
+    let [chart, _agent] = charts();
+    let scratch = Scratch::new("chart")?;
+    let copy = scratch.path().join("slimfaas");
+    let status = Command::new("cp")
+        .arg("-RL")
+        .args([&chart, &copy])
+        .status()?;
+    ensure!(status.success(), "failed to copy the chart");
+
+    let path = copy.join("templates/restore.yaml");
+    let template = fs::read_to_string(&path)?;
+    ensure!(template.contains(LOOKUP), "restore.yaml has no {LOOKUP}");
+    fs::write(&path, template.replace(LOOKUP, READ_FILE))?;
+    fs::write(copy.join("installed.json"), installed.to_string())?;
+
+    let rendered = render_with_hooks(&copy, values)?;
+    Ok(find(&rendered, UPGRADE_HOOK)?["metadata"]["annotations"]["helm.sh/hook"].clone())
+}
+
+#[test]
+fn an_upgrade_runs_the_hook_if_it_changes_what_the_gateways_can_wake() -> Result<()> {
+    if renderer("an_upgrade_runs_the_hook").is_none() {
+        return Ok(());
+    }
+    let defaults = json!({});
+    let unrelated = json!({"name": "SlimFaas__Log__Format", "value": "json"});
+
+    for (values, expected) in [
+        (json!({"namespaces": ["shop"]}), ON_UPGRADE_TOO),
+        (
+            json!({"namespaceLabel": "slimfaas.io/served-by=other"}),
+            ON_UPGRADE_TOO,
+        ),
+        (json!({"operators": ["cloudnative-pg"]}), ON_UPGRADE_TOO),
+        (
+            json!({"services": {"ports": "10000-10099"}}),
+            ON_UPGRADE_TOO,
+        ),
+        (json!({"extraEnv": [unrelated]}), ON_ROLLBACK),
+    ] {
+        let installed = stateful_set(&values)?;
+        assert_eq!(hook_events(&installed, &defaults)?, expected, "{values}");
+        assert_eq!(hook_events(&installed, &values)?, ON_ROLLBACK, "{values}");
+    }
+
+    let mut interrupted = stateful_set(&defaults)?;
+    interrupted["metadata"]["annotations"] = json!({"slimfaas.io/uninstalling": "true"});
+    assert_eq!(hook_events(&interrupted, &defaults)?, ON_UPGRADE_TOO);
+    Ok(())
+}
+
+#[test]
+fn the_hooks_get_only_the_options_that_decide_what_the_gateways_can_wake() -> Result<()> {
+    if renderer("the_hooks_get_only_the_options").is_none() {
+        return Ok(());
+    }
+    let [chart, _agent] = charts();
+    let kinds = json!({"name": "SlimFaas__WorkloadKinds", "value": "example.com/v1/App/apps"});
+    let namespaces = json!({"name": "SlimFaas__Namespaces", "value": "shop"});
+    let unrelated = json!({"name": "SlimFaas__Log__Format", "value": "json"});
+    let values = json!({"namespaces": ["shop"], "extraEnv": [kinds, unrelated]});
+    let rendered = render_with_hooks(&chart, &values)?;
+
+    for (name, events, command) in [
+        (
+            UNINSTALL_HOOK,
+            "pre-delete",
+            json!(["slimfaas", "restore-workloads"]),
+        ),
+        (
+            UPGRADE_HOOK,
+            ON_ROLLBACK,
+            json!(["slimfaas", "restore-workloads", "--dropped"]),
+        ),
+    ] {
+        let job = find(&rendered, name)?;
+        let container = containers(job).next().context("no container")?;
+        let env = container["env"].as_array().context("no env")?;
+
+        assert_eq!(job["metadata"]["annotations"]["helm.sh/hook"], events);
+        assert_eq!(container["command"], command);
+        assert!(env.contains(&kinds), "{name}: {env:?}");
+        assert!(env.contains(&namespaces), "{name}: {env:?}");
+        assert!(!env.contains(&unrelated), "{name}: {env:?}");
+    }
+    Ok(())
+}

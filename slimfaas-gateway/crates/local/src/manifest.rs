@@ -14,7 +14,7 @@ mod schema;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 use std::{fs, io};
 
@@ -313,7 +313,11 @@ fn read_keys(
 }
 
 fn built_in_variables() -> BTreeMap<String, String> {
-    match std::env::current_exe() {
+    // Once a build has replaced the binary, Linux appends " (deleted)" to its path. A reload of the
+    // manifest therefore uses the path from the start.
+    static BINARY: LazyLock<io::Result<PathBuf>> = LazyLock::new(std::env::current_exe);
+
+    match &*BINARY {
         Ok(binary) => BTreeMap::from([(EXE_VARIABLE.to_owned(), binary.display().to_string())]),
         Err(_) => BTreeMap::new(),
     }

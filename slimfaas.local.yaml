@@ -29,8 +29,9 @@ functions:
   fibonacci1:
     # A list: the executable and its arguments, without a shell. ${NAME} is a variable of your environment (or of a file
     # given with --env-file); SLIMFAAS_EXE is the running slimfaas itself, whose example function needs nothing
-    # installed. Put your own command here: anything that serves HTTP on the port that it is given.
-    command: ["${SLIMFAAS_EXE}", example-function]
+    # installed. Put your own command here: anything that serves HTTP on the port that it is given. Let it listen on
+    # loopback only, or other machines can call it without passing the gateway.
+    command: ["${SLIMFAAS_EXE}", example-function, --address=127.0.0.1]
     environment:
       FUNCTION_NAME: fibonacci1
     # The same annotations as on Kubernetes.
@@ -50,7 +51,7 @@ functions:
       path: /health
 
   fibonacci2:
-    command: ["${SLIMFAAS_EXE}", example-function]
+    command: ["${SLIMFAAS_EXE}", example-function, --address=127.0.0.1]
     environment:
       FUNCTION_NAME: fibonacci2
     annotations:
@@ -60,7 +61,7 @@ functions:
       SlimFaas/DefaultVisibility: Private
 
   fibonacci3:
-    command: ["${SLIMFAAS_EXE}", example-function]
+    command: ["${SLIMFAAS_EXE}", example-function, --address=127.0.0.1]
     environment:
       FUNCTION_NAME: fibonacci3
     annotations:

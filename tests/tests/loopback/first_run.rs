@@ -1,7 +1,7 @@
 //! A user's own program in local mode: one command, edits, and no process left behind.
 
 use std::fs;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpStream};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use serde_json::json;
 use slimfaas_tests::process::{Scratch, Server, Signal};
 use slimfaas_tests::require::skip_or_fail;
 use slimfaas_tests::transcript::{Page, Terminal};
@@ -592,4 +593,59 @@ fn the_readme_works_as_written() -> Result<()> {
     let local = local.replace("30021", &gateway.address.port().to_string());
     let dir = Scratch::new("readme")?;
     Terminal::open(dir.path(), &[])?.follow(&local)
+}
+
+/// The example function fetches any URL for its caller, so other machines must not reach it.
+#[test]
+fn the_functions_of_the_readme_listen_on_one_loopback_address() -> Result<()> {
+    let gateway = Gateway::local_manifest(include_str!("../../../slimfaas.local.yaml"), &[])?;
+    let _in_flight = gateway.keep_awake("fibonacci1")?;
+    gateway.wait_for_log("process started")?;
+
+    let log = gateway.log();
+    let started = log.lines().find(|line| line.contains("process started"));
+    let (_, port) = started
+        .and_then(|line| line.split_once(" port="))
+        .context("no port")?;
+    let port: u16 = port.parse()?;
+
+    TcpStream::connect(loopback(port))?;
+    ensure!(TcpStream::connect(("127.0.0.2", port)).is_err());
+    Ok(())
+}
+
+/// The README's second command replaces the binary while the first one runs it.
+#[test]
+fn a_reload_finds_the_binary_after_a_build_has_replaced_it() -> Result<()> {
+    let project = Project::new()?;
+    let port = reserve_ports(6)?;
+    let manifest = |function: &str| {
+        json!({
+            "schemaVersion": 1,
+            "name": "rebuilt",
+            "cluster": {"nodeHttpPortBase": port, "entrypointPort": port + 1, "raftPortBase": port + 2},
+            "processPorts": {"from": port + 3, "to": port + 5},
+            "functions": {function: {
+                "command": ["${SLIMFAAS_EXE}", "example-function"],
+                "annotations": {"SlimFaas/Function": "true"},
+            }},
+        })
+    };
+    let file = project.dir.join("slimfaas.local.yaml");
+    fs::write(&file, manifest("old").to_string())?;
+
+    let address = loopback(port);
+    let mut up = project.shell("exec slimfaas local up");
+    let gateway = Server::start("gateway", &mut up, address, project.home.path())?;
+    ensure!(call(address, "/function/old/")?.status == 200);
+
+    project.run("cd; cp slimfaas rebuilt; mv -f rebuilt slimfaas")?;
+    fs::write(&file, manifest("new").to_string())?;
+
+    let status = eventually("the new function", LIMIT, || {
+        let status = call(address, "/function/new/")?.status;
+        Ok((status != 404).then_some(status))
+    })?;
+    ensure!(status == 200, "{}", gateway.output());
+    Ok(())
 }

@@ -9,6 +9,7 @@ mod routes;
 use std::convert::Infallible;
 use std::future::Future;
 use std::io;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -39,11 +40,12 @@ struct SlowStart {
 }
 
 /// Serves HTTP/1.1 and h2c on `ports` until `stop`, then finishes running requests. `name` appears
-/// in its responses, with the port if there are several.
+/// in its responses, with the port if there are several. Without an `address`, it listens on all.
 ///
 /// # Errors
 /// Fails if it cannot listen on one of the ports.
 async fn run(
+    address: Option<IpAddr>,
     ports: &[u16],
     name: &str,
     start: SlowStart,
@@ -58,7 +60,10 @@ async fn run(
         } else {
             name.to_owned()
         };
-        let listener = net::listen_everywhere(port)?;
+        let listener = match address {
+            Some(address) => TcpListener::bind((address, port)).await?,
+            None => net::listen_everywhere(port)?,
+        };
         serve(listener, &name, start.loading, stop.clone()).await
     });
     try_join_all(servers).await.map(drop)

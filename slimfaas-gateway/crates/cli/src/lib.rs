@@ -59,10 +59,11 @@ pub const NO_KUBERNETES: &str =
 /// Scales Kubernetes workloads and local processes to zero, and starts them on the HTTP call that
 /// needs them.
 ///
-/// Try it: `slimfaas local run -- python3 -m http.server {port}`, then
+/// Try it: `slimfaas local run -- python3 -m http.server --bind 127.0.0.1 {port}`, then
 /// `curl localhost:30021/function/app/`.
 #[derive(Parser)]
 #[command(name = "slimfaas", version)]
+#[cfg_attr(not(feature = "kubernetes"), command(after_help = format!("Note: {NO_KUBERNETES}.")))]
 struct GatewayCli {
     #[command(subcommand)]
     command: GatewayCommand,
@@ -94,6 +95,7 @@ enum GatewayCommand {
     /// Not available: this build has no Kubernetes support.
     #[cfg(not(feature = "kubernetes"))]
     #[command(name = "check", aliases = ["test", "restore-workloads"], hide = true)]
+    #[command(disable_help_flag = true)]
     NeedsKubernetes {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<OsString>,

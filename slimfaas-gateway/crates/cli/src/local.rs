@@ -36,7 +36,7 @@ const FUNCTION_PORTS: RangeInclusive<u16> = 5000..=6000;
 
 const RUN_EXAMPLES: &str = "\
 Examples:
-  slimfaas local run -- python3 -m http.server {port}
+  slimfaas local run -- python3 -m http.server --bind 127.0.0.1 {port}
   slimfaas local run -- node server.js";
 
 #[derive(Subcommand)]

@@ -32,7 +32,7 @@ impl Starter {
         let watch = list(&self.watch);
         let command = if self.command.is_empty() {
             // Without a command, the manifest runs the example that is built into this binary.
-            r#"["${SLIMFAAS_EXE}", example-function]"#.to_owned()
+            r#"["${SLIMFAAS_EXE}", example-function, --address=127.0.0.1]"#.to_owned()
         } else {
             list(&self.command)
         };

@@ -1,6 +1,7 @@
 //! `slimfaas example-function` and `slimfaas example-job`.
 
 use std::io;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
@@ -12,6 +13,9 @@ use crate::exit::CliFailure;
 
 #[derive(Args)]
 pub(crate) struct ExampleFunctionArguments {
+    /// The IP address to listen on; by default, all of them.
+    #[arg(long)]
+    address: Option<IpAddr>,
     /// The port to listen on, or several separated by commas.
     #[arg(long, env = "PORT", default_value = "8080", value_delimiter = ',')]
     port: Vec<u16>,
@@ -52,7 +56,7 @@ pub(crate) async fn run_function(arguments: ExampleFunctionArguments) -> Result<
     let stop = async {
         termination.wait().await;
     };
-    example::run(&arguments.port, &name, start, stop)
+    example::run(arguments.address, &arguments.port, &name, start, stop)
         .await
         .context("the example function failed")
 }

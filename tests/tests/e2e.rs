@@ -62,6 +62,7 @@ mod e2e {
     mod service_urls;
     mod services;
     mod shutdown;
+    mod tenancy;
     mod tenants;
     mod vm_node;
     mod volumes;

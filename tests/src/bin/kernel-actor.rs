@@ -8,6 +8,7 @@
 
 use std::io::{self, BufRead, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::os::fd::AsRawFd;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -88,6 +89,7 @@ impl Actor {
             // Clients that keep their connection.
             ["connect", address] => self.connect(address.parse()?),
             ["connect-anonymously", address] => self.connect_anonymously(address.parse()?),
+            ["lend", address] => self.lend(address.parse()?),
             ["scrape"] => self.scrape(),
             ["peer"] => Ok(self.last_opened()?.peer_addr()?.to_string()),
             ["exchange"] => self.exchange(),
@@ -256,6 +258,15 @@ impl Actor {
             }
             Err(error) => unconnected(error),
         }
+    }
+
+    /// Connects, and returns the process id and the descriptor, from which the test copies the
+    /// socket.
+    fn lend(&mut self, address: SocketAddr) -> Result<String> {
+        let stream = TcpStream::connect_timeout(&address, TIMEOUT).context("cannot connect")?;
+        let descriptor = stream.as_raw_fd();
+        self.opened.push(stream);
+        Ok(format!("{} {descriptor}", std::process::id()))
     }
 
     /// Connects as the gateway does to the sources of triggers.

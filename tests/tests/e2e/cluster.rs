@@ -172,7 +172,8 @@ impl Cluster {
         serde_json::from_slice(&response.body).with_context(|| format!("GET {path}: invalid JSON"))
     }
 
-    fn run(&self, arguments: &[&str], input: Option<&str>) -> Result<String> {
+    /// Like [`Self::kubectl`], with this standard input.
+    pub(super) fn run(&self, arguments: &[&str], input: Option<&str>) -> Result<String> {
         let mut command = Command::new(&self.kubectl);
         command
             .args(arguments)

@@ -8,6 +8,7 @@
 //! - stored work: [`queue`] and [`job`], their [`id`], and their binary encoding in [`codec`];
 //! - replicas: [`scaling`], their [`resources`], the [`service`] in front of them, and the
 //!   requests of a [`monitor`], which let them sleep;
+//! - limits: the [`share`] of a namespace, a function or a client;
 //! - general values: [`net`], [`time`], [`hash`] and [`json`];
 //! - status and metrics: [`failure`], [`problem`], [`stats`], [`status`].
 #![deny(missing_docs, clippy::missing_errors_doc)]
@@ -29,6 +30,7 @@ pub mod queue;
 pub mod resources;
 pub mod scaling;
 pub mod service;
+pub mod share;
 pub mod spec;
 pub mod stats;
 pub mod status;

@@ -4,7 +4,7 @@
 //!
 //! 1. [`client`] connects to the API server, and [`rbac`] explains the requests that it denies.
 //! 2. [`api`] reads and writes objects, and [`watches`] follows those in the selected
-//!    [`namespaces`]. All objects go through the one deserializer in [`decode`].
+//!    [`namespaces`]. Each object is held to the [`bounds`], and then goes through [`decode`].
 //! 3. Pure modules reduce each object to the facts that SlimFaas needs:
 //!    - [`workload`], for the table of [`kinds`], with [`autoscalers`] and disruption [`budgets`];
 //!    - [`pod`], with its [`pod_spec`], its [`mesh`], and the [`failure`] of its start;
@@ -17,6 +17,7 @@
 
 pub mod api;
 pub mod autoscalers;
+pub mod bounds;
 pub mod budgets;
 pub mod client;
 pub mod decode;

@@ -1,0 +1,88 @@
+//! Bounds the memory that one object can take, whatever it contains. Pure.
+//!
+//! The API server accepts objects of megabytes, and three bytes such as `{},` can become kilobytes
+//! in a decoder. So [`scanner`] measures the JSON of each object as it arrives, before anything is
+//! decoded. Of an object beyond the bounds, it keeps only the `outline`: the few fields that
+//! identify it. The bounds depend only on the text, so all readers of an object agree on them.
+
+mod outline;
+pub mod scanner;
+
+use std::fmt::{self, Debug, Write};
+
+use kube::core::ObjectMeta;
+use serde_json::Value;
+
+use self::scanner::ObjectScanner;
+
+/// Maximum length of an object's JSON. Each open response may buffer as much.
+pub const TEXT_BYTES_MAX: usize = 1 << 20;
+
+/// Maximum estimate of the memory of a decoded object, besides its text. It is enough for a
+/// workload with a thousand environment variables from Secrets.
+const DECODED_BYTES_MAX: usize = 6 << 20;
+
+/// Maximum nesting of arrays and objects, over which decoders and destructors recurse.
+const DEPTH_MAX: usize = 64;
+
+/// The annotation that marks an outline. The API server rejects a key with spaces, so no tenant can
+/// set it, and no outline can be written back.
+const OUTLINE_MARK: &str = "exceeds the bounds";
+
+/// Returns whether an object exceeds the bounds or cannot be decoded, so that most of its fields
+/// are missing. The reader must assume the worst about them.
+pub fn is_outline(metadata: &ObjectMeta) -> bool {
+    let annotations = metadata.annotations.as_ref();
+    annotations.is_some_and(|annotations| annotations.contains_key(OUTLINE_MARK))
+}
+
+/// Parses the JSON in an annotation, unless it is invalid or exceeds the bounds of an object.
+pub fn parse_json(text: &str) -> Option<Value> {
+    let mut scanner = ObjectScanner::new(TEXT_BYTES_MAX);
+    scanner.scan(&mut text.as_bytes());
+    if scanner.has_exceeded() {
+        return None;
+    }
+    serde_json::from_str(text).ok()
+}
+
+/// Estimates the memory of `facts` in bytes, for the budget of their namespace.
+///
+/// It measures their `Debug` output without storing it, so that no new field can be forgotten.
+pub fn weight<T: Debug>(facts: &T) -> usize {
+    let mut scale = DebugScale(size_of::<T>());
+    write!(scale, "{facts:?}").expect("counting cannot fail");
+    scale.0
+}
+
+struct DebugScale(usize);
+
+impl Write for DebugScale {
+    fn write_str(&mut self, text: &str) -> fmt::Result {
+        // Each string has a header and an allocation, half of which counts for each quote.
+        self.0 += if text == "\"" { 32 } else { text.len() };
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn json_in_an_annotation_has_the_bounds_of_an_object() {
+        let list = |items| format!("[{}0]", r#"{"":0},"#.repeat(items));
+        let nested = |depth| "[".repeat(depth) + &"]".repeat(depth);
+
+        assert!(parse_json(&list(1000)).is_some());
+        assert!(parse_json(&list(30_000)).is_none());
+        assert!(parse_json(&nested(DEPTH_MAX)).is_some());
+        assert!(parse_json(&nested(DEPTH_MAX + 1)).is_none());
+    }
+
+    #[test]
+    fn weight_counts_long_strings_and_many_short_ones() {
+        assert!((100_000..101_000).contains(&weight(&"x".repeat(100_000))));
+        assert!((56_000..100_000).contains(&weight(&vec!["x".to_owned(); 1000])));
+    }
+}

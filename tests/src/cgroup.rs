@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::{Context, Result};
 
@@ -20,6 +21,9 @@ impl MemoryCgroup {
     /// # Errors
     /// Without root, or without the memory controller.
     pub fn create(bytes: u64) -> Result<Self> {
+        static COUNT: AtomicU32 = AtomicU32::new(0);
+        let number = COUNT.fetch_add(1, Ordering::Relaxed);
+
         let is_v1 = Path::new("/sys/fs/cgroup/memory/memory.limit_in_bytes").is_file();
         let root = Path::new(if is_v1 {
             "/sys/fs/cgroup/memory"
@@ -27,7 +31,7 @@ impl MemoryCgroup {
             "/sys/fs/cgroup"
         });
         let group = Self {
-            path: root.join(format!("slimfaas-memory-{}", std::process::id())),
+            path: root.join(format!("slimfaas-memory-{}-{number}", std::process::id())),
             is_v1,
         };
 

@@ -220,7 +220,11 @@ impl Gateway {
         Ok(gateway)
     }
 
-    fn start(mut command: Command, address: SocketAddr, scratch: Scratch) -> Result<Self> {
+    pub(crate) fn start(
+        mut command: Command,
+        address: SocketAddr,
+        scratch: Scratch,
+    ) -> Result<Self> {
         let dashboard = loopback(reserve_ports(1)?);
         command.env("SlimFaas__Dashboard__Port", dashboard.port().to_string());
         if let Some(fast_path) = std::env::var_os(FAST_PATH) {

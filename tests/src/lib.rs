@@ -11,6 +11,7 @@ pub mod access;
 pub mod api_server;
 pub mod backend;
 pub mod cgroup;
+pub mod control_plane;
 pub mod external;
 pub mod gateway;
 pub mod hostile;

@@ -335,9 +335,8 @@ impl Drop for Fixture {
         if std::thread::panicking() {
             report::line(format_args!("{}", self.logs()));
         }
-        let deleted =
-            self.cluster
-                .kubectl(&["delete", "namespace", &self.namespace, "--wait=false"]);
+        let namespace = format!("namespace/{}", self.namespace);
+        let deleted = self.kubectl(&["delete", &namespace, "--ignore-not-found", "--wait=false"]);
         if let Err(error) = deleted {
             report::line(format_args!("{error:#}"));
         }

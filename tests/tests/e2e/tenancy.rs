@@ -2,7 +2,11 @@
 //! and each module tests one way in which a tenant must not affect another.
 #![allow(dead_code, reason = "the modules that use the fixture are being added")]
 
+mod hostile;
+
+use std::fs::File;
 use std::net::{SocketAddr, TcpStream};
+use std::os::fd::AsFd;
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::Mutex;
@@ -10,7 +14,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
+use rustix::thread::move_into_link_name_space;
 use serde_json::{Value, json};
+use slimfaas_tests::backend::{Backend, Reply, Request};
 use slimfaas_tests::http1::{Answer, Connection};
 use slimfaas_tests::manifests::Renderer;
 use slimfaas_tests::{report, tools};
@@ -198,14 +204,34 @@ impl NamespaceTenant {
 
     /// Waits for a ready pod with the label `app`, and returns a client in it.
     fn enter(&self, app: &str) -> Result<PodClient> {
-        let pod = wait(&format!("a pod of {app} is ready"), TIMEOUT, || {
-            let pods = self.admin.list("pods", &format!("app={app}"))?;
-            Ok(pods.iter().filter_map(PodInfo::of).find(|pod| pod.ready))
-        })?;
+        let pod = self.ready_pod(app)?;
         Ok(PodClient {
             actor: Mutex::new(pod.enter(&self.cgroup)?),
             gateway: self.admin.address,
             pod,
+        })
+    }
+
+    /// Waits for a ready pod with the label `app`, and answers on a further port of it by `script`.
+    fn serve(
+        &self,
+        app: &str,
+        port: u16,
+        script: impl Fn(&Request) -> Reply + Send + Sync + 'static,
+    ) -> Result<Backend> {
+        let pod = self.ready_pod(app)?;
+        let (_, network) = pod.container(&self.cgroup)?;
+        let listening = std::thread::spawn(move || {
+            move_into_link_name_space(File::open(network)?.as_fd(), None)?;
+            Backend::start_at(pod.at(port), script)
+        });
+        listening.join().expect("listening does not panic")
+    }
+
+    fn ready_pod(&self, app: &str) -> Result<PodInfo> {
+        wait(&format!("a pod of {app} is ready"), TIMEOUT, || {
+            let pods = self.admin.list("pods", &format!("app={app}"))?;
+            Ok(pods.iter().filter_map(PodInfo::of).find(|pod| pod.ready))
         })
     }
 }

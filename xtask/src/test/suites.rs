@@ -50,6 +50,8 @@ const SOAK: &[(&str, &str)] = &[
     ("SLIMFAAS_SERVICE_CYCLES", "2000"),
     ("SLIMFAAS_STARTS_BY_HAND", "true"),
     (STORM_SECONDS, "120"),
+    ("SLIMFAAS_TENANT_RUNS", "3"),
+    ("SLIMFAAS_TENANT_SECONDS", "600"),
 ];
 
 pub(super) struct SuiteRunner {

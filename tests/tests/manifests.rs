@@ -842,11 +842,12 @@ fn permissions_are_exactly_these() -> Result<()> {
         json!({"apiGroups": ["autoscaling"], "resources": ["horizontalpodautoscalers"], "verbs": ["list", "watch"]}),
         json!({"apiGroups": ["policy"], "resources": ["poddisruptionbudgets"], "verbs": ["list", "watch"]}),
         json!({"apiGroups": ["batch"], "resources": ["cronjobs"], "verbs": ["list", "watch"]}),
-        json!({"apiGroups": ["batch"], "resources": ["jobs"], "verbs": ["get", "list", "watch", "create", "patch", "delete"]}),
-        json!({"apiGroups": [""], "resources": ["pods/log"], "verbs": ["get"]}),
-        json!({"apiGroups": [""], "resources": ["pods/status"], "verbs": ["patch"]}),
+        json!({"apiGroups": ["batch"], "resources": ["jobs"], "verbs": ["get", "list", "watch"]}),
+        json!({"apiGroups": [""], "resources": ["pods"], "verbs": ["patch"]}),
         json!({"apiGroups": [""], "resources": ["events"], "verbs": ["list", "watch"]}),
         json!({"apiGroups": ["events.k8s.io"], "resources": ["events"], "verbs": ["create", "patch"]}),
+        json!({"apiGroups": ["batch"], "resources": ["jobs"], "verbs": ["create", "patch", "delete"]}),
+        json!({"apiGroups": [""], "resources": ["pods/log"], "verbs": ["get"]}),
     ];
     let local = [
         json!({"apiGroups": ["apps"], "resources": ["statefulsets/status"], "resourceNames": ["slimfaas"], "verbs": ["patch"]}),

@@ -27,6 +27,14 @@ namespaces: []
 # so only a second installation needs another value (docs/operations/namespaces.md).
 namespaceLabel: slimfaas.io/served-by=default
 
+# A namespace that leaves during sleep gets its replicas back, so the gateway may add replicas where nothing has opted in. These
+# are the most that it may give a workload there (docs/operations/security.md#the-gateways-token). 0 forbids it.
+restoreLimits:
+  # For a workload at zero replicas.
+  stopped: 100
+  # For one that sleeps with frozen pods, or at its SlimFaas/ReplicasMin.
+  running: 10
+
 # Custom resources that can be functions or members, like Deployments (docs/reference/kubernetes.md#other-kinds-of-workloads):
 #   - {group: argoproj.io, version: v1alpha1, kind: Rollout, resource: rollouts}
 # An entry with `stop` lets the resource of an operator sleep with its group (docs/guides/operators.md).

@@ -207,7 +207,17 @@ impl Drop for TestedInstallation {
 
         let namespace = &self.0.namespace;
         let of_chart = format!("slimfaas-{namespace}");
-        let delete = ["delete", "--ignore-not-found", KINDS, &of_chart, namespace];
+        let jobs = format!("slimfaas-jobs.{namespace}");
+        let logs = format!("slimfaas-logs.{namespace}");
+        let delete = [
+            "delete",
+            "--ignore-not-found",
+            KINDS,
+            &of_chart,
+            &jobs,
+            &logs,
+            namespace,
+        ];
         if let Err(error) = self.0.kubectl(&delete) {
             report::line(format_args!("{error:#}"));
         }

@@ -53,14 +53,9 @@ impl LabelInstallation {
 impl Drop for LabelInstallation {
     /// Removes the objects that are in no namespace.
     fn drop(&mut self) {
-        const KINDS: &str = "clusterrolebinding,clusterrole,validatingadmissionpolicybinding,\
-            validatingadmissionpolicy";
-
-        let name = format!("slimfaas-{}", self.0.namespace);
-        let deleted = self
-            .0
-            .kubectl(&["delete", "--ignore-not-found", KINDS, &name]);
-        if let Err(error) = deleted {
+        let uninstalled = Renderer::find()
+            .and_then(|chart| chart.uninstall_with(&self.0.namespace, &["--no-hooks"]));
+        if let Err(error) = uninstalled {
             report::line(format_args!("{error:#}"));
         }
     }
@@ -240,6 +235,9 @@ fn check_gateway_is_confined(installation: &LabelInstallation, other: &Fixture) 
     let resources = "--resource=cronjobs,deployments,deployments/scale";
     other.kubectl(&["create", "role", "reader", "--verb=get", resources])?;
     other.kubectl(&["create", "rolebinding", "reader", "--role=reader", &account])?;
+    // A consent to Jobs has no effect without the label.
+    let jobs = format!("--clusterrole=slimfaas-jobs.{}", installation.0.namespace);
+    other.kubectl(&["create", "rolebinding", "jobs", &jobs, &account])?;
     other.apply(&cron_job("paused"))?;
     other.kubectl(&["patch", "cronjob/paused", "--type=merge", SUSPEND])?;
 

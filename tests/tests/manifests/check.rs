@@ -125,6 +125,58 @@ fn warns_if_the_clients_of_an_ingress_count_as_one() -> Result<()> {
 }
 
 #[test]
+fn a_served_namespace_needs_pod_security_and_a_consent_to_its_jobs() -> Result<()> {
+    const LEVEL: &str = "pod-security.kubernetes.io/enforce";
+
+    let Some(renderer) = renderer("a_served_namespace_needs_pod_security") else {
+        return Ok(());
+    };
+    let chart = objects(&renderer.chart("faas", &["clusterWide=true"])?)?;
+    let namespace = |name: &str, labels: Value| {
+        let metadata = json!({"name": name, "labels": labels});
+        json!({"apiVersion": "v1", "kind": "Namespace", "metadata": metadata})
+    };
+    let shop = |level: &str| {
+        namespace(
+            "shop",
+            json!({"slimfaas.io/served-by": "default", LEVEL: level}),
+        )
+    };
+    let template = &workload("report", "report:1", &json!({}))["spec"]["template"];
+    let job = json!({
+        "apiVersion": "batch/v1", "kind": "CronJob",
+        "metadata": {"name": "report", "namespace": "shop", "annotations": {"SlimFaas/Job": "true"}},
+        "spec": {"suspend": true, "schedule": "@daily", "jobTemplate": {"spec": {"template": template}}},
+    });
+    let consent = json!({
+        "apiVersion": "rbac.authorization.k8s.io/v1", "kind": "RoleBinding",
+        "metadata": {"name": "jobs", "namespace": "shop"},
+        "roleRef": {"kind": "ClusterRole", "name": "slimfaas-jobs.faas"},
+        "subjects": [{"kind": "ServiceAccount", "name": "slimfaas", "namespace": "faas"}],
+    });
+
+    for (added, expected) in [
+        (vec![namespace("faas", json!({}))], Some(LEVEL)),
+        (vec![namespace("unserved", json!({}))], None),
+        (vec![shop("privileged")], Some(LEVEL)),
+        (vec![shop("baseline")], None),
+        (
+            vec![shop("restricted"), job.clone()],
+            Some("-n shop --clusterrole=slimfaas-jobs.faas"),
+        ),
+        (vec![shop("restricted"), job, consent], None),
+    ] {
+        let found = check(&[&chart[..], &added].concat())?;
+        let is_as_expected = match expected {
+            Some(text) => found.len() == 1 && found[0].contains(text),
+            None => found.is_empty(),
+        };
+        ensure!(is_as_expected, "{added:?}: {found:?}");
+    }
+    Ok(())
+}
+
+#[test]
 fn reads_subdirectories_and_the_numbers_that_kubectl_reads() -> Result<()> {
     const FUNCTION: &str = r#"
 apiVersion: apps/v1

@@ -71,13 +71,10 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
   verbs: [list, watch]
 - apiGroups: [batch]
   resources: [jobs]
-  verbs: [get, list, watch, create, patch, delete]
+  verbs: [get, list, watch]
+# For the deletion cost, by which a scale-down removes idle pods. Never grant pods/status: agents trust the addresses in it.
 - apiGroups: [""]
-  resources: [pods/log]
-  verbs: [get]
-# For the deletion cost, by which a scale-down removes idle pods. This subresource gives no access to the spec.
-- apiGroups: [""]
-  resources: [pods/status]
+  resources: [pods]
   verbs: [patch]
 - apiGroups: [""]
   resources: [events]
@@ -93,6 +90,20 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
   resources: [{{ hasKey . "stop" | ternary .resource (printf "%s/scale" .resource) | quote }}]
   verbs: [patch]
 {{- end }}
+{{- end }}
+
+{{/* Further RBAC rules in the gateway's own namespace, in those of `namespaces`, and in those that consent. */}}
+{{- define "slimfaas.jobRules" -}}
+- apiGroups: [batch]
+  resources: [jobs]
+  verbs: [create, patch, delete]
+{{ include "slimfaas.logRules" . }}
+{{- end }}
+
+{{- define "slimfaas.logRules" -}}
+- apiGroups: [""]
+  resources: [pods/log]
+  verbs: [get]
 {{- end }}
 
 {{/* Further RBAC rules with `services.enabled`. */}}
@@ -138,6 +149,12 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 - apiGroups: [""]
   resources: [pods/eviction]
   verbs: [create]
+{{- end }}
+
+{{/* A CEL condition: an update leaves a map as it is. Takes a list of the map's path in the object, and the keys that may change. */}}
+{{- define "slimfaas.celUnchanged" -}}
+{{- $path := first . -}}
+variables.versions.all(version, version{{ $path }}.all(key, key in [{{ last . }}] || object{{ $path }}[?key] == oldObject{{ $path }}[?key]))
 {{- end }}
 
 {{/* The annotations of the ServiceAccount. Node agents guard the pods of the namespaces that it declares. */}}

@@ -21,6 +21,7 @@ metadata:
   {{- include "slimfaas.metadata" . | nindent 2 }}
 rules:
   {{- include "slimfaas.rules" . | nindent 2 }}
+  {{- include "slimfaas.jobRules" . | nindent 2 }}
   # A restore marks the gateways, so that they put nothing to sleep. This subresource gives no access to the spec.
   - apiGroups: [apps]
     resources: [statefulsets/status]
@@ -78,6 +79,7 @@ metadata:
   labels: {{- include "slimfaas.labels" $ | nindent 4 }}
 rules:
   {{- include "slimfaas.rules" $ | nindent 2 }}
+  {{- include "slimfaas.jobRules" $ | nindent 2 }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

@@ -105,7 +105,7 @@ impl Examination {
         self.inventory
             .gateways
             .iter()
-            .flat_map(permissions::needed)
+            .flat_map(|gateway| permissions::needed(&self.inventory, gateway))
             .collect()
     }
 

@@ -19,6 +19,7 @@
 //! [`restore`] serve the command line.
 #![deny(missing_docs, clippy::missing_errors_doc)]
 
+mod consent;
 mod events;
 mod first_lists;
 mod freezing;
@@ -41,6 +42,7 @@ mod write_queue;
 /// The error of [`KubeOrchestrator::connect`].
 pub use slimfaas_kube_objects::client::ConnectError;
 
+pub use self::consent::NamespaceConsent;
 pub use self::gateways::own_pod::OwnPod;
 pub use self::gateways::secrets::GatewaySecret;
 pub use self::gateways::store_record::is_store_annotation;

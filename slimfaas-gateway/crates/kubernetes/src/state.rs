@@ -17,7 +17,7 @@ use slimfaas_kube_objects::client;
 use slimfaas_kube_objects::client::{ApiClients, ConnectError, RequestError};
 use slimfaas_kube_objects::namespaces::NamespaceSelection;
 use slimfaas_kube_objects::object::PodOwner;
-use slimfaas_kube_objects::rbac::MissingPermissions;
+use slimfaas_kube_objects::rbac::{MissingPermissions, is_missing_permission};
 use slimfaas_kube_objects::workload::Workload;
 use slimfaas_model::function::{CustomKind, FunctionId};
 use slimfaas_model::net::peer::{DesiredNodes, Peer, StoreRecord};
@@ -28,6 +28,7 @@ use slimfaas_registry::listing::Listing;
 use tokio::sync::{Notify, watch};
 
 use self::switch_inbox::SwitchInbox;
+use crate::consent::NamespaceConsent;
 use crate::events;
 use crate::events::{EventQueue, EventSender};
 use crate::gateways::own_pod;
@@ -289,5 +290,22 @@ impl KubeOrchestrator {
             self.permissions.report_if_request_denied(error);
         }
         response
+    }
+
+    /// Returns the remedy if a request has failed because `namespace` has not given `consent`.
+    /// Otherwise it reports a missing permission, like [`Self::request`].
+    pub(crate) fn missing_consent(
+        &self,
+        consent: NamespaceConsent,
+        namespace: &str,
+        error: &RequestError,
+    ) -> Option<String> {
+        // The namespaces that the options name have a Role with these permissions.
+        if is_missing_permission(error) && !self.namespaces.names.contains(namespace) {
+            return Some(consent.remedy(namespace, &self.options.namespace));
+        }
+
+        self.permissions.report_if_request_denied(error);
+        None
     }
 }

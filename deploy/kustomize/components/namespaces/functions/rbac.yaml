@@ -35,13 +35,10 @@ rules:
     verbs: [list, watch]
   - apiGroups: [batch]
     resources: [jobs]
-    verbs: [get, list, watch, create, patch, delete]
+    verbs: [get, list, watch]
+  # For the deletion cost, by which a scale-down removes idle pods. Never grant pods/status: agents trust the addresses in it.
   - apiGroups: [""]
-    resources: [pods/log]
-    verbs: [get]
-  # For the deletion cost, by which a scale-down removes idle pods. This subresource gives no access to the spec.
-  - apiGroups: [""]
-    resources: [pods/status]
+    resources: [pods]
     verbs: [patch]
   - apiGroups: [""]
     resources: [events]
@@ -49,6 +46,12 @@ rules:
   - apiGroups: [events.k8s.io]
     resources: [events]
     verbs: [create, patch]
+  - apiGroups: [batch]
+    resources: [jobs]
+    verbs: [create, patch, delete]
+  - apiGroups: [""]
+    resources: [pods/log]
+    verbs: [get]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

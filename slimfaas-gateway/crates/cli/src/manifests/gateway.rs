@@ -71,6 +71,12 @@ impl Gateway {
         self.namespaces.iter().map(|name| &**name)
     }
 
+    /// Returns whether the options name a namespace, which then needs no label to be served.
+    pub(super) fn names(&self, namespace: &str) -> bool {
+        let mut others = self.config.other_namespaces.iter();
+        namespace == self.config.namespace || others.any(|name| name == namespace)
+    }
+
     pub(super) fn serves(&self, namespace: &str) -> bool {
         self.namespaces.contains(namespace)
     }

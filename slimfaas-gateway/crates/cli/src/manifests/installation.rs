@@ -16,6 +16,9 @@ use super::inventory::Inventory;
 use super::manifest::{is_function, items, name, namespace, pod_labels, template, typed};
 use super::relays;
 
+/// The label with the Pod Security level that a Namespace enforces.
+const POD_SECURITY: &str = "pod-security.kubernetes.io/enforce";
+
 /// Parts of the names of images that forward requests.
 const PROXY_IMAGES: [&str; 11] = [
     "nginx",
@@ -37,6 +40,7 @@ pub(super) fn examine(inventory: &Inventory, findings: &mut Vec<Finding>) {
         examine_storage(inventory, gateway, findings);
         examine_declaration(inventory, gateway, findings);
         examine_overlaps(inventory, gateway, findings);
+        examine_pod_security(inventory, gateway, findings);
         examine_clients(inventory, gateway, findings);
         relays::examine_gateway(inventory, &gateway.object, findings);
     }
@@ -144,6 +148,20 @@ fn labelled_account<'a>(inventory: &'a Inventory, gateway: &Gateway) -> Option<&
             && *name(account) == *gateway.account.name
             && account["metadata"]["labels"][key] == value
     })
+}
+
+/// Warns of each served Namespace that admits privileged pods.
+fn examine_pod_security(inventory: &Inventory, gateway: &Gateway, findings: &mut Vec<Finding>) {
+    for object in inventory.of_kind("Namespace") {
+        let level = object["metadata"]["labels"][POD_SECURITY].as_str();
+        if gateway.serves(name(object)) && !matches!(level, Some("baseline" | "restricted")) {
+            let message = format!(
+                "does not enforce Pod Security, so a pod or a job in it can take over a node; \
+                 label it with {POD_SECURITY}=restricted, or at least baseline"
+            );
+            findings.push(Finding::warning(object, message));
+        }
+    }
 }
 
 /// Warns if a gateway is behind an ingress whose clients it cannot tell apart.

@@ -3,15 +3,17 @@
 use std::collections::BTreeMap;
 
 use serde_json::Value;
+use slimfaas_config::jobs;
 use slimfaas_kube_objects::installation::Installation;
 use slimfaas_kube_objects::kinds::{KINDS, KindInfo};
 use slimfaas_kube_objects::rbac::format_rule;
 use slimfaas_kube_objects::workload::record::RECORDS;
-use slimfaas_kubernetes::GatewaySecret;
+use slimfaas_kubernetes::{GatewaySecret, NamespaceConsent};
 
 use super::finding::{Finding, Severity};
 use super::gateway::Gateway;
-use super::manifest::{items, kind, name, namespace, text};
+use super::inventory::Inventory;
+use super::manifest::{items, kind, name, namespace, slimfaas_annotations, text};
 
 /// RBAC's name for the API group of pods, Services and Secrets.
 const CORE_GROUP: &str = "";
@@ -25,7 +27,6 @@ const OPTIONAL_RESOURCES: &[&str] = &[
     "cronjobs",
     "jobs",
     "pods/log",
-    "pods/status",
     "events",
 ];
 
@@ -36,6 +37,8 @@ pub(crate) struct Permission {
     pub(crate) namespace: String,
     pub(crate) target: RuleTarget,
     pub(crate) verb: &'static str,
+    /// The consent that grants the permission, if the installation's own roles do not.
+    consent: Option<NamespaceConsent>,
 }
 
 /// The objects to which a rule applies.
@@ -72,7 +75,7 @@ impl Rule {
 /// Returns the rules that every gateway needs in each namespace that it serves.
 fn common_rules() -> Vec<Rule> {
     let mut rules = vec![
-        Rule::new(CORE_GROUP, "pods", "list watch"),
+        Rule::new(CORE_GROUP, "pods", "list watch patch"),
         Rule::new(CORE_GROUP, "services", "list watch"),
         Rule::new(
             CORE_GROUP,
@@ -86,15 +89,20 @@ fn common_rules() -> Vec<Rule> {
         Rule::new("autoscaling", "horizontalpodautoscalers", "list watch"),
         Rule::new("policy", "poddisruptionbudgets", "list watch"),
         Rule::new("batch", "cronjobs", "list watch"),
-        Rule::new("batch", "jobs", "get list watch create patch delete"),
-        Rule::new(CORE_GROUP, "pods/log", "get"),
-        Rule::new(CORE_GROUP, "pods/status", "patch"),
+        Rule::new("batch", "jobs", "get list watch"),
         Rule::new(CORE_GROUP, "events", "list watch"),
         Rule::new("events.k8s.io", "events", "create patch"),
     ];
 
     rules.extend(KINDS.iter().flat_map(workload_rules));
     rules
+}
+
+fn job_rules() -> [Rule; 2] {
+    [
+        Rule::new("batch", "jobs", "create patch delete"),
+        Rule::new(CORE_GROUP, "pods/log", "get"),
+    ]
 }
 
 fn workload_rules(kind: &KindInfo) -> [Rule; 2] {
@@ -154,9 +162,7 @@ fn rules_in(namespace: &str, gateway: &Gateway) -> Vec<Rule> {
         ]);
     }
     // The RoleBinding owns the EndpointSlices. A namespace that has joined by a label has none.
-    let is_named =
-        is_gateway_namespace || config.other_namespaces.iter().any(|name| name == namespace);
-    if config.service_ports.is_some() && is_named {
+    if config.service_ports.is_some() && gateway.names(namespace) {
         let bindings = Rule::new("rbac.authorization.k8s.io", "rolebindings", "get");
         rules.push(bindings.only("slimfaas-services"));
     }
@@ -172,19 +178,33 @@ fn rules_in(namespace: &str, gateway: &Gateway) -> Vec<Rule> {
     rules
 }
 
-pub(super) fn needed(gateway: &Gateway) -> Vec<Permission> {
+pub(super) fn needed(inventory: &Inventory, gateway: &Gateway) -> Vec<Permission> {
     let mut needed = Vec::new();
     for namespace in gateway.namespaces() {
-        for rule in rules_in(namespace, gateway) {
-            needed.extend(rule.verbs.split(' ').map(|verb| Permission {
-                account: gateway.account.clone(),
-                namespace: namespace.to_owned(),
-                target: rule.target.clone(),
-                verb,
-            }));
+        let mut add = |rules: &[Rule], consent| {
+            for rule in rules {
+                needed.extend(rule.verbs.split(' ').map(|verb| Permission {
+                    account: gateway.account.clone(),
+                    namespace: namespace.to_owned(),
+                    target: rule.target.clone(),
+                    verb,
+                    consent,
+                }));
+            }
+        };
+
+        add(&rules_in(namespace, gateway), None);
+        if gateway.names(namespace) {
+            add(&job_rules(), None);
+        } else if inventory.in_namespace(namespace).any(defines_job) {
+            add(&job_rules(), Some(NamespaceConsent::Jobs));
         }
     }
     needed
+}
+
+fn defines_job(object: &Value) -> bool {
+    kind(object) == "CronJob" && jobs::is_job(&slimfaas_annotations(object))
 }
 
 impl Permission {
@@ -251,10 +271,20 @@ fn covers(list: &Value, wanted: &str) -> bool {
 type MissingVerbs<'a> = BTreeMap<&'a RuleTarget, Vec<&'static str>>;
 
 /// Returns one finding for each rule that a Role lacks, or one for a namespace without any
-/// permission.
+/// permission. A missing consent is a finding about its Namespace.
 pub(super) fn findings(denied: &[Permission]) -> Vec<Finding> {
+    let mut findings = Vec::new();
     let mut by_role = BTreeMap::<_, MissingVerbs<'_>>::new();
     for permission in denied {
+        if let Some(consent) = permission.consent {
+            findings.push(Finding {
+                severity: Severity::Error,
+                object: format!("Namespace {}", permission.namespace),
+                message: consent.remedy(&permission.namespace, &permission.account.namespace),
+            });
+            continue;
+        }
+
         let role = (&permission.account, &permission.namespace);
         let missing = by_role.entry(role).or_default();
         missing
@@ -263,10 +293,10 @@ pub(super) fn findings(denied: &[Permission]) -> Vec<Finding> {
             .push(permission.verb);
     }
 
-    by_role
-        .iter()
-        .flat_map(|((account, namespace), missing)| role_findings(account, namespace, missing))
-        .collect()
+    for ((account, namespace), missing) in &by_role {
+        findings.extend(role_findings(account, namespace, missing));
+    }
+    findings
 }
 
 /// Reports the permissions that an account lacks in a namespace: one finding per rule, or a single
@@ -290,7 +320,9 @@ fn role_findings(
 
     let mut findings = Vec::new();
     for (target, verbs) in missing {
-        let severity = if OPTIONAL_RESOURCES.contains(&target.resource.as_str()) {
+        let resource = target.resource.as_str();
+        let is_for_deletion_cost = resource == "pods" && *verbs == ["patch"];
+        let severity = if is_for_deletion_cost || OPTIONAL_RESOURCES.contains(&resource) {
             Severity::Warning
         } else {
             Severity::Error

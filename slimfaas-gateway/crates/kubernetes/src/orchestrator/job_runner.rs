@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{Namespace, ObjectReference};
 use kube::api::{DeleteParams, PatchParams, PostParams};
 use slimfaas_kube_objects::api::Api;
 use slimfaas_kube_objects::client::{
-    BAD_REQUEST, CONFLICT, FORBIDDEN, NOT_FOUND, RequestError, UNPROCESSABLE,
+    BAD_REQUEST, CONFLICT, FORBIDDEN, NOT_FOUND, RequestError, UNPROCESSABLE, with_timeout,
 };
 use slimfaas_kube_objects::object::JOB;
 use slimfaas_model::function::FunctionId;
@@ -23,6 +23,7 @@ use slimfaas_orchestrator::seen_runs::SeenRuns;
 use slimfaas_platform::drain;
 use tokio::sync::watch;
 
+use crate::consent::NamespaceConsent;
 use crate::jobs;
 use crate::jobs::object;
 use crate::state::KubeOrchestrator;
@@ -110,7 +111,7 @@ impl KubeOrchestrator {
 
         let job = object::run(run, template);
         let api = self.jobs_of(&run.name);
-        match self.request(api.create(&PostParams::default(), &job)).await {
+        match with_timeout(api.create(&PostParams::default(), &job)).await {
             Ok(_) => Ok(()),
             Err(error) => self.handle_creation_error(&run.name, error),
         }
@@ -129,6 +130,11 @@ impl KubeOrchestrator {
     }
 
     fn handle_creation_error(&self, run: &RunName, error: RequestError) -> Result<(), JobError> {
+        let namespace = &run.job.namespace;
+        if let Some(remedy) = self.missing_consent(NamespaceConsent::Jobs, namespace, &error) {
+            return Err(JobError::Refused(remedy));
+        }
+
         let Some(status) = error.status() else {
             return Err(unavailable(error));
         };

@@ -7,12 +7,13 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use kube::api::{ListParams, LogParams};
 use slimfaas_kube_objects::api::Api;
-use slimfaas_kube_objects::client::{BAD_REQUEST, NOT_FOUND};
+use slimfaas_kube_objects::client::{BAD_REQUEST, NOT_FOUND, with_timeout};
 use slimfaas_model::function::FunctionId;
 use slimfaas_orchestrator::jobs::{JobError, RunName};
 use slimfaas_orchestrator::logs;
 use slimfaas_orchestrator::logs::{LogError, LogStream, ReplicaLog};
 
+use crate::consent::NamespaceConsent;
 use crate::jobs::object;
 use crate::state::KubeOrchestrator;
 
@@ -37,8 +38,16 @@ impl KubeOrchestrator {
             ..LogParams::default()
         };
 
-        let response = self.request(pods.log_stream(&pod_name, &params)).await;
-        response.map(in_chunks).map_err(|error| match error.code() {
+        let error = match with_timeout(pods.log_stream(&pod_name, &params)).await {
+            Ok(log) => return Ok(in_chunks(log)),
+            Err(error) => error,
+        };
+
+        let namespace = &function.namespace;
+        if let Some(remedy) = self.missing_consent(NamespaceConsent::Logs, namespace, &error) {
+            return Err(LogError::Refused(remedy));
+        }
+        Err(match error.code() {
             Some(NOT_FOUND) => LogError::Unknown,
             // The server's message names the containers, or says that there is no earlier run.
             Some(BAD_REQUEST) => LogError::Refused(error.message()),

@@ -91,8 +91,9 @@ impl KubeOrchestrator {
         let annotations = json!({DELETION_COST: cost.to_string()});
         let patch = Patch::Merge(json!({"metadata": {"annotations": annotations}}));
 
-        // The status subresource accepts annotations, but gives no access to a pod's images.
-        match client::with_timeout(api.patch_status(pod, &params, &patch)).await {
+        // The status subresource accepts annotations too, but it also sets the pod's address, on
+        // which agents base their redirects.
+        match client::with_timeout(api.patch(pod, &params, &patch)).await {
             Ok(_) => Ok(()),
             Err(error) if error.code() == Some(NOT_FOUND) => Ok(()),
             Err(error) => Err(ScaleError::Refused(error.to_string())),

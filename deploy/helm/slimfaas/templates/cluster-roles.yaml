@@ -1,0 +1,54 @@
+{{- with include "slimfaas.namespaceLabel" . }}
+{{- if semverCompare "<1.30.0-0" $.Capabilities.KubeVersion.Version }}
+{{- fail "the cluster-wide installation needs Kubernetes 1.30: upgrade the cluster, or set clusterWide=false" }}
+{{- end }}
+{{- $name := printf "slimfaas-%s" $.Release.Namespace }}
+# RBAC cannot select namespaces by a label, so these rules apply everywhere. admission-policy.yaml restricts them.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: {{ $name }}
+  labels: {{- include "slimfaas.labels" $ | nindent 4 }}
+rules:
+  {{- include "slimfaas.rules" $ | nindent 2 }}
+  - apiGroups: [""]
+    resources: [namespaces]
+    verbs: [get, list, watch]
+  {{- if include "slimfaas.wakesByServices" $ }}
+  {{- include "slimfaas.serviceRules" $ | nindent 2 }}
+  # The ClusterRoleBinding owns the EndpointSlices of labelled namespaces, so that they are deleted with it.
+  - apiGroups: [rbac.authorization.k8s.io]
+    resources: [clusterrolebindings]
+    resourceNames: [{{ $name }}]
+    verbs: [get]
+  {{- end }}
+  {{- if $.Values.releaseRequests.enabled }}
+  {{- include "slimfaas.resizeRules" $ | nindent 2 }}
+  {{- end }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: {{ $name }}
+  labels: {{- include "slimfaas.labels" $ | nindent 4 }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: {{ $name }}}
+subjects:
+  - {kind: ServiceAccount, name: slimfaas, namespace: {{ $.Release.Namespace | quote }}}
+---
+# Sleep needs neither Jobs nor logs. A namespace consents to them by a RoleBinding to one of these roles.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: slimfaas-jobs.{{ $.Release.Namespace }}
+  labels: {{- include "slimfaas.labels" $ | nindent 4 }}
+rules:
+  {{- include "slimfaas.jobRules" $ | nindent 2 }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: slimfaas-logs.{{ $.Release.Namespace }}
+  labels: {{- include "slimfaas.labels" $ | nindent 4 }}
+rules:
+  {{- include "slimfaas.logRules" $ | nindent 2 }}
+{{- end }}

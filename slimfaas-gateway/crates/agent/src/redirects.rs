@@ -1,9 +1,11 @@
 //! Decides which connections of this node's pods go to a gateway instead of a function's Service or
 //! pod. Pure.
 //!
-//! Gateways ask for that in their EndpointSlices. All addresses come from the API server, so a
-//! tenant can only redirect the Services and pods of its own namespace, and only to a gateway with
-//! authority over it. After a wake, the slice hands the connections over to a pod of the function.
+//! Gateways ask for that in their EndpointSlices, but a slice only selects among addresses that
+//! neither a gateway nor a tenant can write: the cluster IPs that the API server has allocated, and
+//! the pod addresses that kubelets have reported. So a slice can only redirect the Services and pods
+//! of its own namespace, and only to a gateway with authority over it. After a wake, the slice hands
+//! the connections over to a pod of the function.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use slimfaas_ebpf::contract::REDIRECTS_MAX;
-use slimfaas_kube_objects::object::PodOwner;
+use slimfaas_kube_objects::object::{JOB, PodOwner};
 use slimfaas_kube_objects::services::slice::ServiceSlice;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::plan::RoutePath;
@@ -281,7 +283,9 @@ impl<'a> RedirectedFunctions<'a> {
     }
 
     fn contains(&self, pod: &NodePod) -> bool {
+        // A gateway can create a Job with the name and the annotations of any function.
         pod.is_managed()
+            && *pod.owner.kind != *JOB
             && self
                 .all
                 .contains(&(&*pod.owner.namespace, &*pod.owner.name))
@@ -752,6 +756,20 @@ mod tests {
         let planned = plan(&mut observed, &pods, now);
         assert!(planned.destinations.is_empty());
         assert_eq!(planned.closings, 0, "only closings in force are confirmed");
+    }
+
+    #[test]
+    fn a_job_with_the_name_of_a_function_is_not_one_of_its_pods() {
+        let mut observed = ObservedServices::default();
+        add(&mut observed, "shop", "orders", 1, SliceMode::Active);
+        let impostor = NodePod {
+            owner: PodOwner::new("shop", JOB, "orders"),
+            ..pod("shop", "orders", "10.0.1.1")
+        };
+
+        let planned = plan(&mut observed, &[impostor], clock::now());
+
+        assert_eq!(planned.destinations, ["10.96.0.1:80"]);
     }
 
     #[test]

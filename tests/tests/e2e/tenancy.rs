@@ -5,6 +5,8 @@
 mod hostile;
 
 use std::fs::File;
+mod token;
+
 use std::net::{SocketAddr, TcpStream};
 use std::os::fd::AsFd;
 use std::path::PathBuf;

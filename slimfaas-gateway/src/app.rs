@@ -37,7 +37,7 @@ use slimfaas_proxy::budget::body::BodyMemory;
 use slimfaas_proxy::events::{Events, EventsError};
 use slimfaas_proxy::queued::{Deliveries, Delivery, Intake};
 use slimfaas_proxy::{
-    Admission, Gateway, Handlers, OriginPolicy, ProxyWarnings, ServicePorts, ShutdownFlag,
+    Admission, Gateway, Handlers, OriginPolicy, ProxyWarnings, ServicePorts, ShutdownFlag, Tenancy,
     TrafficStats, run_core,
 };
 use slimfaas_registry::Registry;
@@ -417,7 +417,7 @@ impl Foundation {
             origin_policy: OriginPolicy::new(config),
             guarded_port,
             trusted_proxies: config.trusted_proxies.clone(),
-            hides_private: config.hides_private,
+            tenancy: Tenancy::of(config),
 
             // Resource limits.
             admission,

@@ -61,7 +61,8 @@ service:
   annotations: {}
 
 # With a ClusterIP Service, `ingress` and `httpRoute` set SlimFaas__TrustedProxies to the private networks, unless `extraEnv` sets it
-# (docs/operations/kubernetes.md#behind-an-ingress).
+# (docs/operations/kubernetes.md#behind-an-ingress). With `clusterWide`, also name the controller's namespace in
+# SlimFaas__ProxyNamespaces, unless it is kube-system.
 ingress:
   enabled: false
   # Empty: the cluster's default class.
@@ -70,7 +71,8 @@ ingress:
   host: slimfaas.example.com
   # Name of a Secret with a certificate; empty: no TLS.
   tlsSecret: ""
-  # Client routes only: /metrics, /health and /ready are not exposed.
+  # Client routes only: /metrics, /health and /ready are not exposed. With `clusterWide`, the status and wake routes cover only
+  # the gateway's namespace, and public functions that the caller names.
   paths:
     - {path: /function, pathType: Prefix}
     - {path: /async-function, pathType: Prefix}
@@ -167,7 +169,8 @@ podSecurityContext:
   # As in a pod. Empty: the container runtime chooses the label.
   seLinuxOptions: {}
 
-# For the Prometheus operator, whose resource kinds must be there: scraping, alerts, and a Grafana dashboard.
+# For the Prometheus operator, whose resource kinds must be there: scraping, alerts, and a Grafana dashboard. With `clusterWide`,
+# a Prometheus outside the namespace `monitoring` must be listed in `agent.monitoring.callers`.
 monitoring:
   enabled: false
   # Labels that your Prometheus selects.

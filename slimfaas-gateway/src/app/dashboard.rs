@@ -11,7 +11,7 @@ use slimfaas_coordination::PeerServices;
 use slimfaas_dispatch::jobs::handle::Jobs;
 use slimfaas_platform::metrics::Instruments;
 use slimfaas_platform::net;
-use slimfaas_proxy::PortGuard;
+use slimfaas_proxy::{PortGuard, Tenancy};
 
 use crate::app::{BuildError, Foundation, listen};
 
@@ -91,6 +91,7 @@ pub(super) fn status_stream(
         browser_port,
         volume_bytes: storage.map(|storage| storage.volume_bytes),
         has_pages: config.dashboard.is_enabled,
+        tenancy: Tenancy::of(config),
     };
 
     let (stream, worker) = status_channel(sources, &config.dashboard);

@@ -20,6 +20,7 @@ fn host_rules() -> HostRules {
         function_domains: vec!["apps".to_owned()],
         gateway_names: vec!["gateway.apps".to_owned()],
         namespace: Some("default".to_owned()),
+        grants: None,
     }
 }
 

@@ -114,6 +114,10 @@ spec:
             {{- with include "slimfaas.trustedProxies" . }}
             - {name: SlimFaas__TrustedProxies, value: {{ . | quote }}}
             {{- end }}
+            {{- if and .Values.clusterWide (hasKey (.Values.agent.monitoring | default dict) "callers") }}
+            # An empty value would select the default.
+            - {name: SlimFaas__MonitoringCallers, value: {{ join "," .Values.agent.monitoring.callers | default "," | quote }}}
+            {{- end }}
             {{- with .Values.waitingPageTemplate }}
             # Kubernetes expands $(NAME) in a value, unless the dollar sign is doubled.
             - {name: SlimFaas__WaitingPageTemplate, value: {{ replace "$" "$$" . | quote }}}

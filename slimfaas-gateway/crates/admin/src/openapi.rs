@@ -154,19 +154,21 @@ impl ApiDocuments {
         })
     }
 
-    /// Merges the operations that a caller may use, from all functions or only from `names`.
+    /// Merges the operations that a caller may use, from the functions in `names`, or else from
+    /// each namespace that `is_listed`.
     /// `is_internal` tells whether the caller may use a function's private paths. Blocks the
     /// calling thread.
     pub(crate) fn merged(
         &self,
         names: Option<&BTreeSet<&str>>,
+        is_listed: impl Fn(&str) -> bool,
         is_internal: impl Fn(&Function) -> bool,
     ) -> Result<MergedDocument, DocumentsError> {
         self.store.check_responsive()?;
         let selection = Selection {
             node: self.store.me().node,
             generation: self.store.document_totals()?.generation,
-            functions: self.select(names, is_internal)?,
+            functions: self.select(names, is_listed, is_internal)?,
         };
         if let Some(document) = self.cached(&selection) {
             return Ok(document);
@@ -243,7 +245,11 @@ impl ApiDocuments {
     }
 
     /// Selects all functions that are visible to the caller.
-    fn select_all(&self, is_internal: impl Fn(&Function) -> bool) -> Vec<SelectedFunction> {
+    fn select_all(
+        &self,
+        is_listed: impl Fn(&str) -> bool,
+        is_internal: impl Fn(&Function) -> bool,
+    ) -> Vec<SelectedFunction> {
         let view = self.registry.view();
 
         let mut functions = Vec::new();
@@ -254,6 +260,7 @@ impl ApiDocuments {
                 .route(&name)
                 .is_some_and(|routed| routed.id == function.id);
             if owns_name
+                && is_listed(&function.id.namespace)
                 && let Some(visible) = self.select_if_visible(&name, function, &is_internal)
             {
                 functions.push(visible);
@@ -266,11 +273,12 @@ impl ApiDocuments {
     fn select(
         &self,
         names: Option<&BTreeSet<&str>>,
+        is_listed: impl Fn(&str) -> bool,
         is_internal: impl Fn(&Function) -> bool,
     ) -> Result<Vec<SelectedFunction>, DocumentsError> {
         let mut functions = match names {
             Some(names) => self.select_named(names, is_internal)?,
-            None => self.select_all(is_internal),
+            None => self.select_all(is_listed, is_internal),
         };
         functions.retain(|function| function.spec.has_api_document());
         Ok(functions)

@@ -1,5 +1,6 @@
 //! The effective configuration of a gateway, by topic.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
@@ -7,6 +8,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 use slimfaas_model::access::callback::CallbackNetworks;
+use slimfaas_model::access::visibility::CallerSelector;
 use slimfaas_model::function::CustomKind;
 use slimfaas_model::net::address::Address;
 use slimfaas_model::net::host::HostRules;
@@ -41,6 +43,12 @@ pub struct Config {
     pub fast_path: bool,
     /// Proxies whose `X-Forwarded-For` names the client that a request is accounted to.
     pub trusted_proxies: Vec<IpNetwork>,
+    /// Namespaces whose pods may be such proxies, besides the gateway's own.
+    pub proxy_namespaces: Vec<String>,
+    /// Workloads that read the metrics of a cluster-wide gateway without a token.
+    pub monitoring_callers: Vec<CallerSelector>,
+    /// The namespace to which each host name is granted.
+    pub host_namespaces: BTreeMap<String, String>,
     /// Addresses that result callbacks may connect to; `None` is [`CallbackNetworks::default_for`]
     /// the mode.
     pub callback_networks: Option<CallbackNetworks>,
@@ -135,7 +143,12 @@ impl Config {
             function_domains: self.function_domains.clone(),
             gateway_names: self.allowed_hosts.clone(),
             namespace: None,
+            grants: None,
         };
+
+        if self.namespace_label.is_some() {
+            rules.grants = Some(self.host_namespaces.clone());
+        }
 
         if self.orchestrator == OrchestratorConfig::Local {
             rules.function_domains.push("localhost".to_owned());

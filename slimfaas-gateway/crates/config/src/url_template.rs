@@ -64,6 +64,12 @@ impl UrlTemplates {
         direct.port.as_ref()?.parse().ok()
     }
 
+    /// Returns whether all requests go to the addresses of pods, and none to a name.
+    pub(crate) fn uses_pod_addresses(&self) -> bool {
+        let mut templates = [&self.calls].into_iter().chain(&self.pods);
+        templates.all(|template| template.host == "{pod_ip}")
+    }
+
     /// Parses `SlimFaas__BaseFunctionUrl` and `SlimFaas__BaseFunctionPodUrl`.
     ///
     /// # Errors

@@ -530,6 +530,7 @@ impl Index {
         let sources = ReportSources {
             workloads: &self.workloads,
             pods: &self.pods,
+            policies: &self.policies,
             autoscalers: &self.autoscalers,
             exclusions: &self.exclusions,
             claims: &self.claims,

@@ -31,7 +31,7 @@ use slimfaas_platform::clock;
 use slimfaas_platform::clock::Tick;
 use slimfaas_platform::metrics::Instruments;
 use slimfaas_registry::view::Function;
-use slimfaas_registry::{CallerIndex, IdentityIndex, PolicyQuery, PolicyVerdict};
+use slimfaas_registry::{CallerIndex, IdentityIndex, PeerPod, PolicyQuery, PolicyVerdict};
 
 use crate::index::gateways::ThisGateway;
 use crate::state::KubeOrchestrator;
@@ -194,10 +194,18 @@ impl CallerIndex for KubeOrchestrator {
         Some(self.caller_of(peer))
     }
 
-    fn is_ingress(&self, address: IpAddr) -> bool {
+    fn peer_pod(&self, address: IpAddr, identity: Option<NameDigest>) -> Option<PeerPod> {
         // Cluster-wide watches also report the pods of namespaces that are not served.
         let index = self.index();
-        index.pods.at(address).is_some_and(|pod| pod.is_ingress)
+        let pod = match identity {
+            Some(workload) => index.pods.with_digest(workload).next()?,
+            None => index.pods.at(address)?,
+        };
+        Some(PeerPod {
+            workload: pod.owner.caller_id(),
+            trust: pod.trust,
+            is_ingress: pod.is_ingress,
+        })
     }
 
     fn leads_to_private_function(&self, address: IpAddr) -> bool {

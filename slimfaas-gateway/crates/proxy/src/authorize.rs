@@ -19,6 +19,7 @@
 //!
 //! [`visibility`] has the rules that they share. [`origin_policy`] recognizes cross-site requests,
 //! and a [`port_guard`] adds access control to a whole port. [`role`] relates a caller to a group.
+//! [`tenancy`] decides what crosses the boundary of a namespace.
 
 pub(crate) mod call;
 pub(crate) mod callback_url;
@@ -28,6 +29,7 @@ pub(crate) mod port_guard;
 pub(crate) mod provenance;
 pub(crate) mod role;
 pub(crate) mod service;
+pub(crate) mod tenancy;
 
 #[cfg(test)]
 mod tests;

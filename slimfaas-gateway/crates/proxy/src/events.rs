@@ -5,10 +5,11 @@
 //!   `backlog` of each subscriber;
 //! - `receive` reads the event's `name` and body, validates a `cloud_event`, and writes a large
 //!   body to the `spool`;
-//! - `subscribers` finds the targets, and `delivery` sends the event to one of them;
+//! - `subscribers` finds the targets at its `address`, and `delivery` sends it to one of them;
 //! - `stored` queues it for the functions with a stored subscription;
 //! - `report` answers the publisher as it would [`prefer`], and `stats` has the metrics.
 
+mod address;
 mod backlog;
 mod cloud_event;
 mod delivery;

@@ -228,6 +228,7 @@ fn authorize(
     let function = route::find_function(view, request.name(), request.is_by_host);
     if let Some(function) = function
         && let Some(authorized) = AuthorizedCall::public(function, || request.call().path)
+        && connection.passes_policies(function)
     {
         return Some(authorized);
     }

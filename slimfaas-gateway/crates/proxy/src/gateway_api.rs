@@ -13,7 +13,9 @@ use slimfaas_model::access::caller::Caller;
 use slimfaas_model::function::FunctionId;
 use slimfaas_telemetry::trace::TraceContext;
 
+use crate::authorize::call::RequestSender;
 use crate::authorize::origin_policy::OriginPolicy;
+use crate::authorize::tenancy::Tenancy;
 use crate::budget::body::Purpose;
 use crate::client::request_body::{BodyLimits, Buffered, ClientBody, RequestBody};
 use crate::client::shares::Destination;
@@ -129,9 +131,22 @@ impl ApiRequest<'_> {
         warnings.check(&self.head.headers, caller, target);
     }
 
-    /// Returns whether the names of private functions and jobs are hidden from external callers.
-    pub fn hides_private(&self) -> bool {
-        self.connection.core.gateway.hides_private
+    /// Returns the boundaries between namespaces.
+    pub fn tenancy(&self) -> &Arc<Tenancy> {
+        &self.connection.gateway().tenancy
+    }
+
+    /// Returns whether the request may read the metrics without a token. One that a monitor
+    /// forwards for a client does not have the monitor's identity.
+    pub fn may_read_metrics(&self) -> bool {
+        let is_direct = self.connection.sender(self.head) == RequestSender::Peer
+            && !is_forwarded(&self.head.headers);
+        let pod = if is_direct {
+            self.connection.peer_pod()
+        } else {
+            None
+        };
+        self.tenancy().reveals_metrics(pod.as_ref())
     }
 
     /// Returns whether the kernel has authenticated the sender as a node agent.

@@ -45,6 +45,7 @@ pub use self::accept::runtime::run_core;
 pub use self::accept::service_ports::ServicePorts;
 pub use self::authorize::origin_policy::OriginPolicy;
 pub use self::authorize::port_guard::PortGuard;
+pub use self::authorize::tenancy::Tenancy;
 pub use self::authorize::visibility;
 pub use self::client::admission::Admission;
 pub use self::context::gateway::{Gateway, ShutdownFlag};

@@ -289,7 +289,12 @@ async fn authorize_by_current_view(
     call: &FunctionCall<'_>,
     head: &request::Parts,
 ) -> Result<AuthorizedCall, Rejection> {
-    let function = called_function(connection, call, head.version);
+    let mut function = called_function(connection, call, head.version);
+
+    // A function whose NetworkPolicies reject the caller looks like an unknown one.
+    if let Some(closed) = function.take_if(|function| !connection.passes_policies(function)) {
+        connection.record_denial_by("NetworkPolicy", &closed);
+    }
     // The caller need not be identified if a Service's port has authorized the whole connection, or
     // if the path is public.
     if let Some(function) = &function {

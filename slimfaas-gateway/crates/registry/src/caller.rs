@@ -6,7 +6,19 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use slimfaas_ebpf::contract::{IdentityEntry, NameDigest};
 use slimfaas_model::access::caller::Caller;
+use slimfaas_model::access::visibility::Trust;
 use slimfaas_model::function::FunctionId;
+
+/// The pod at the other end of a connection. Its namespace need not be served.
+#[derive(Clone, Debug)]
+pub struct PeerPod {
+    /// The workload that owns the pod.
+    pub workload: FunctionId,
+    /// Trust level of the pod's calls.
+    pub trust: Trust,
+    /// The pod has the labels of a well-known ingress controller, as any pod can.
+    pub is_ingress: bool,
+}
 
 /// A connection that the gateway would forward in place of the network.
 #[derive(Clone, Copy)]
@@ -54,10 +66,9 @@ pub trait CallerIndex: Send + Sync + 'static {
         None
     }
 
-    /// Returns whether this address belongs to a well-known ingress controller. Any pod can claim
-    /// that by its labels, so it must grant no permission.
-    fn is_ingress(&self, _address: IpAddr) -> bool {
-        false
+    /// Returns the pod of any watched namespace that has this identity, or else this address.
+    fn peer_pod(&self, _address: IpAddr, _identity: Option<NameDigest>) -> Option<PeerPod> {
+        None
     }
 
     /// Returns whether the cluster routes this address to a function that has private paths,

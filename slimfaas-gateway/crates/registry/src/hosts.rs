@@ -1,5 +1,7 @@
 //! Decides which function gets a name that `SlimFaas/Hosts` lists. Pure.
 //!
+//! With a cluster-wide gateway, a tenant can list only the names of its own namespace.
+//!
 //! A function never gets the automatic name of a function in another namespace. Otherwise, the
 //! oldest workload that lists a name or has it automatically gets it. Among workloads of the same
 //! age, a listed name outranks an automatic one.
@@ -41,6 +43,11 @@ enum HostRefusal {
     ForeignDomain,
     #[error("it could name a Service; choose another one")]
     ResemblesService,
+    #[error(
+        "it is not a name of this namespace; choose one below NAMESPACE.DOMAIN, or have it \
+         granted in SlimFaas__HostNamespaces"
+    )]
+    NotGranted,
     #[error("it is the automatic name of {0}, which is older; choose another one")]
     AutomaticName(FunctionId),
     #[error("it is the automatic name of {0}, in another namespace; choose another one")]
@@ -62,7 +69,7 @@ pub(crate) fn assign<'a>(
     let mut assignment = HostAssignment::default();
     for candidate in &candidates {
         for host in candidate.hosts {
-            let granted = assignable_labels(rules, host)
+            let granted = assignable_labels(rules, host, &candidate.function.namespace)
                 .and_then(|labels| assignment.grant(host, candidate, named(labels)));
             if let Err(refusal) = granted {
                 assignment.refuse(host, candidate.function, &refusal);
@@ -72,12 +79,17 @@ pub(crate) fn assign<'a>(
     assignment
 }
 
-/// Returns the labels in front of the function domain, if any function may have this name.
-fn assignable_labels<'a>(rules: &HostRules, host: &'a str) -> Result<&'a str, HostRefusal> {
+/// Returns the labels in front of the function domain, if `namespace` may have this name.
+fn assignable_labels<'a>(
+    rules: &HostRules,
+    host: &'a str,
+    namespace: &str,
+) -> Result<&'a str, HostRefusal> {
     match rules.function_labels(host) {
         None if rules.is_gateway(host) => Err(HostRefusal::Gateway),
         None => Err(HostRefusal::ForeignDomain),
         Some(_) if rules.resembles_service(host) => Err(HostRefusal::ResemblesService),
+        Some(_) if !rules.is_available_to(host, namespace) => Err(HostRefusal::NotGranted),
         Some(labels) => Ok(labels),
     }
 }

@@ -43,7 +43,7 @@ pub mod waits;
 pub mod wake;
 pub mod wake_timer;
 
-pub use caller::{CallerIndex, IdentityIndex, PolicyQuery, PolicyVerdict};
+pub use caller::{CallerIndex, IdentityIndex, PeerPod, PolicyQuery, PolicyVerdict};
 pub use entry::FunctionReport;
 pub use reachability::UrlFailure;
 pub use registry::Registry;

@@ -648,6 +648,22 @@ mod tests {
     }
 
     #[test]
+    fn a_contested_group_name_means_the_namespace_of_that_name() {
+        let registry = Registry::new("own");
+        for namespace in ["rival", "staging", "thief"] {
+            let mut member = report(FunctionId::new(namespace, "web"), 0);
+            Arc::make_mut(&mut member.spec).group = Some("staging".into());
+            registry.put(member);
+        }
+
+        let members = registry.view().find_group("staging").unwrap();
+        assert_eq!(&*members[0].id.namespace, "staging");
+
+        registry.remove(&members[0].id);
+        assert!(registry.view().find_group("staging").is_none());
+    }
+
+    #[test]
     fn a_member_has_no_route_and_shadows_nothing() {
         let rules = HostRules {
             function_domains: vec!["apps.example".to_owned()],

@@ -227,7 +227,7 @@ impl View {
     }
 
     /// Returns the members of the group `name.namespace`. A plain `name` is the group in the
-    /// gateway's own namespace, or else the only one of that name.
+    /// gateway's own namespace, or else in the namespace `name`, or else the only one of that name.
     pub fn find_group(&self, name: &str) -> Option<Vec<Arc<Function>>> {
         let mut groups = self.groups();
         let (group, namespace) = name.split_once('.').unwrap_or((name, &self.own_namespace));
@@ -241,7 +241,8 @@ impl View {
 
         groups.retain(|other, _| *other.name == *name);
         if groups.len() > 1 {
-            return None;
+            // A tenant must not take the name of another namespace's group by using it too.
+            groups.retain(|other, _| *other.namespace == *name);
         }
         groups.into_values().next()
     }

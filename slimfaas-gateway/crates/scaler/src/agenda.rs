@@ -3,7 +3,6 @@
 //! A pass decides for functions that changed, were called or reached a deadline, and for everything
 //! that these depend on, each with its whole group. All others would get the same decision again.
 
-use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,7 +42,7 @@ pub(crate) struct ScaleAgenda {
     /// Functions to decide for in the next pass.
     due: BTreeSet<FunctionId>,
     deadlines: BTreeSet<(Instant, FunctionId)>,
-    /// Functions that a call of any function would wake, by themselves or because of a dependent.
+    /// Functions that any call in their namespace would wake, directly or through a dependent.
     asleep_until_any: BTreeSet<FunctionId>,
     /// Functions with dependencies that may be frozen, or whose thaw waits for a dependency.
     frozen_dependents: BTreeSet<FunctionId>,
@@ -53,8 +52,8 @@ pub(crate) struct ScaleAgenda {
 struct TrackedFunctions {
     by_id: BTreeMap<FunctionId, TrackedFunction>,
     awake_when_never_called: bool,
-    /// Time since some function was called or busy, once a decision of this pass has needed it.
-    since_any_call: OnceCell<Option<Duration>>,
+    /// Time since a function of each namespace was called or busy, once this pass has needed it.
+    since_any_call: BTreeMap<Arc<str>, Option<Duration>>,
 }
 
 #[derive(Default)]
@@ -180,8 +179,16 @@ impl ScaleAgenda {
 
     /// Records a call, which may need functions that sleep.
     pub(crate) fn called(&mut self, id: &FunctionId) {
-        self.due.extend(self.asleep_until_any.iter().cloned());
+        self.recheck_asleep_until_any(&id.namespace);
         self.recheck(id);
+    }
+
+    fn recheck_asleep_until_any(&mut self, namespace: &str) {
+        let asleep = self
+            .asleep_until_any
+            .range(FunctionId::new(namespace, "")..)
+            .take_while(|id| &*id.namespace == namespace);
+        self.due.extend(asleep.cloned());
     }
 
     /// Decides for the function in the next pass.
@@ -251,7 +258,7 @@ impl ScaleAgenda {
         now: Moment,
         orchestrator: &dyn Orchestrator,
     ) -> Vec<(Arc<Function>, Decision)> {
-        self.functions.since_any_call = OnceCell::new();
+        self.functions.since_any_call.clear();
 
         let mut groups = BTreeSet::new();
         let mut others = Vec::new();
@@ -635,8 +642,9 @@ impl ScaleAgenda {
         };
 
         self.due.extend(new_wakers);
-        if !new_for_any_call.is_empty() {
-            self.due.extend(self.asleep_until_any.iter().cloned());
+        let namespaces: BTreeSet<_> = new_for_any_call.iter().map(|id| &id.namespace).collect();
+        for namespace in namespaces {
+            self.recheck_asleep_until_any(namespace);
         }
         !self.due.is_empty()
     }
@@ -740,17 +748,19 @@ impl TrackedFunctions {
 
         input.awake_when_never_called = self.awake_when_never_called;
         if function.spec.wakes_with_any {
-            input.since_any_call = self.since_any_call(Tick::of(now.at));
+            input.since_any_call = self.since_any_call(&function.id.namespace, Tick::of(now.at));
         }
         Some(input)
     }
 
-    fn since_any_call(&self, now: Tick) -> Option<Duration> {
-        *self.since_any_call.get_or_init(|| {
+    fn since_any_call(&mut self, namespace: &Arc<str>, now: Tick) -> Option<Duration> {
+        let cached = self.since_any_call.entry(Arc::clone(namespace));
+        *cached.or_insert_with(|| {
             let last_requests = self
                 .by_id
-                .values()
-                .map(|tracked| last_request(&tracked.function, now));
+                .range(FunctionId::new(namespace, "")..)
+                .take_while(|(id, _)| id.namespace == *namespace)
+                .map(|(_, tracked)| last_request(&tracked.function, now));
             input::age(last_requests.max()?, now)
         })
     }

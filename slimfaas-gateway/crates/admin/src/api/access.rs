@@ -1,5 +1,7 @@
 //! Access rules of the routes that report on many functions at once.
 
+use std::sync::Arc;
+
 use slimfaas_model::access::caller::{Access, Caller};
 use slimfaas_model::function::FunctionId;
 use slimfaas_proxy::rejection::Rejection;
@@ -22,19 +24,11 @@ pub(super) fn is_operator(api: &Api, request: &ApiRequest<'_>) -> bool {
     status_access(api, request) != Access::None
 }
 
-/// Returns whether `SlimFaas__HidePrivateFunctions` applies to the request: it is set, and the
-/// request has no role.
-pub(super) fn hides_private(api: &Api, request: &ApiRequest<'_>) -> bool {
-    request.hides_private() && !is_operator(api, request)
-}
-
 pub(super) async fn audience(api: &Api, request: &ApiRequest<'_>) -> Audience {
     if is_operator(api, request) {
         Audience::Operator
-    } else if request.hides_private() {
-        Audience::Restricted(request.caller().await)
     } else {
-        Audience::Unrestricted
+        Audience::Caller(request.caller().await, Arc::clone(request.tenancy()))
     }
 }
 

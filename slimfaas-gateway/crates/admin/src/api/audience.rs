@@ -1,21 +1,35 @@
 //! The functions and jobs that the reader of a status or wake route may see.
 
+use std::sync::Arc;
+
 use slimfaas_model::access::caller::Caller;
 use slimfaas_model::access::visibility::Visibility;
-use slimfaas_proxy::visibility;
+use slimfaas_proxy::{Tenancy, visibility};
 use slimfaas_registry::view::Function;
 
 /// The reader of a status or wake route.
 pub(super) enum Audience {
     /// Sees everything.
     Operator,
-    /// Sees all functions and jobs, but no member without routes.
-    Unrestricted,
-    /// Sees the public functions and jobs, and those to which the caller is internal.
-    Restricted(Caller),
+    /// Has no token, and sees what the installation reveals to this caller.
+    Caller(Caller, Arc<Tenancy>),
 }
 
 impl Audience {
+    /// Returns whether the reader sees a function that it has not named.
+    pub(super) fn lists(&self, function: &Function) -> bool {
+        self.lists_namespace(&function.id.namespace) && self.sees(function)
+    }
+
+    /// Returns whether lists show the reader anything of a namespace.
+    pub(super) fn lists_namespace(&self, namespace: &str) -> bool {
+        match self {
+            Self::Operator => true,
+            Self::Caller(caller, tenancy) => tenancy.lists(caller, namespace),
+        }
+    }
+
+    /// Returns whether the reader sees a function that it has named.
     pub(super) fn sees(&self, function: &Function) -> bool {
         if !function.spec.has_routes {
             return matches!(self, Self::Operator);
@@ -26,18 +40,29 @@ impl Audience {
     /// Returns whether the reader sees the private parts of a function.
     pub(super) fn sees_private(&self, function: &Function) -> bool {
         match self {
-            Self::Operator | Self::Unrestricted => true,
-            Self::Restricted(caller) => {
+            Self::Operator => true,
+            Self::Caller(caller, tenancy) => {
+                visibility::is_internal(caller, &function.id, &function.spec)
+                    || tenancy.reveals_private(&Caller::Outside, &function.id.namespace)
+            }
+        }
+    }
+
+    /// Returns whether the reader sees the callers of a function, which may be of any namespace.
+    pub(super) fn sees_callers(&self, function: &Function) -> bool {
+        match self {
+            Self::Caller(caller, tenancy) if tenancy.is_cluster_wide() => {
                 visibility::is_internal(caller, &function.id, &function.spec)
             }
+            Self::Operator | Self::Caller(..) => self.sees_private(function),
         }
     }
 
     /// Returns whether the reader sees the private jobs of a namespace.
     pub(super) fn sees_private_jobs(&self, namespace: &str) -> bool {
         match self {
-            Self::Operator | Self::Unrestricted => true,
-            Self::Restricted(caller) => visibility::is_inside(caller, namespace),
+            Self::Operator => true,
+            Self::Caller(caller, tenancy) => tenancy.reveals_private(caller, namespace),
         }
     }
 }

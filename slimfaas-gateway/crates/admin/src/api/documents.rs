@@ -12,6 +12,7 @@ use slimfaas_proxy::body::Body;
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_proxy::{ApiRequest, visibility};
 
+use super::access;
 use super::message::{empty, ok, set_header};
 use super::state::Api;
 use crate::openapi::{self, DocumentsError};
@@ -31,6 +32,7 @@ pub(super) async fn handle(
 ) -> Result<Response<Body>, Rejection> {
     let is_operator = api.tokens.access(request.head) > Access::None;
     let caller = request.caller().await;
+    let audience = access::audience(api, request).await;
     let documents = Arc::clone(api.documents.as_ref().ok_or(Rejection::QueueUnavailable)?);
     let selection = percent::parameter(request.target.query(), "function").map(String::from);
 
@@ -46,7 +48,8 @@ pub(super) async fn handle(
     // Merging takes up to a second of CPU time, so its concurrency is limited.
     let merging = api.threads.merge.run(move || {
         let names = selection.as_deref().map(parse_names);
-        let merged = documents.merged(names.as_ref(), |function| {
+        let is_listed = |namespace: &str| audience.lists_namespace(namespace);
+        let merged = documents.merged(names.as_ref(), is_listed, |function| {
             is_operator || visibility::is_internal(&caller, &function.id, &function.spec)
         });
         merged.map_err(documents_rejection)

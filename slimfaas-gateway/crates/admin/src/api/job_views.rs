@@ -180,6 +180,10 @@ pub(super) fn status(jobs: &Jobs, view: &JobsView, audience: &Audience) -> Vec<J
 
     let mut statuses = Vec::new();
     for (id, definition) in jobs.definitions.all() {
+        if !audience.lists_namespace(&id.namespace) {
+            continue;
+        }
+
         let runs = runs_by_job.remove(&id).unwrap_or_default();
         let status = job_status(jobs, &id, &definition, view, &runs, &observed_runs);
 

@@ -6,10 +6,13 @@
 use http::{HeaderName, Method, Response, StatusCode, header};
 use slimfaas_model::access::visibility::Visibility;
 use slimfaas_model::status::FunctionState;
+use slimfaas_proxy::ApiRequest;
 use slimfaas_proxy::body::Body;
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_registry::view::{Function, View};
 
+use super::access;
+use super::audience::Audience;
 use super::message::{set_header, text};
 use super::state::Api;
 
@@ -27,18 +30,19 @@ const REFRESH_SECS: &str = "2";
 const REFRESH: HeaderName = HeaderName::from_static("refresh");
 
 /// Shows the page, or wakes the public function that its form posts as `?wake={name}`.
-pub(super) fn handle(
+pub(super) async fn handle(
     api: &Api,
-    method: &Method,
-    query: Option<&str>,
+    request: &ApiRequest<'_>,
 ) -> Result<Response<Body>, Rejection> {
     if !api.has_pages {
         return Err(Rejection::NotFound);
     }
 
+    let audience = access::audience(api, request).await;
+    let query = request.target.query();
     let view = api.registry.view();
     match query.and_then(|query| query.strip_prefix("wake=")) {
-        Some(name) if method == Method::POST => {
+        Some(name) if request.head.method == Method::POST => {
             if !view.covers_name(name) {
                 return Err(Rejection::NotListed);
             }
@@ -47,16 +51,16 @@ pub(super) fn handle(
             api.wake_now(function.ok_or(Rejection::NotFound)?);
             Ok(reload())
         }
-        _ => Ok(render(&view)),
+        _ => Ok(render(&view, &audience)),
     }
 }
 
 /// Renders the landing page, which lists the public functions and reloads itself while one starts.
-fn render(view: &View) -> Response<Body> {
+fn render(view: &View, audience: &Audience) -> Response<Body> {
     let public: Vec<_> = view
         .functions()
         .iter()
-        .filter(|function| is_public(function))
+        .filter(|function| is_public(function) && audience.lists(function))
         .collect();
     let (rows, omitted_rows) = public.split_at(public.len().min(ROWS_MAX));
 
@@ -163,7 +167,7 @@ mod tests {
     }
 
     async fn page(registry: &Registry) -> (Option<HeaderValue>, String) {
-        let response = render(&registry.view());
+        let response = render(&registry.view(), &Audience::Operator);
         let refresh = response.headers().get(REFRESH).cloned();
         let body = response
             .into_body()

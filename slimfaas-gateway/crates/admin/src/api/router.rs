@@ -251,7 +251,9 @@ async fn dispatch(api: &Api, request: ApiRequest<'_>) -> Result<Response<Body>, 
 /// Rejects a request without a token if its route is only for operators.
 fn check_token(api: &Api, request: &ApiRequest<'_>, route: ApiRoute<'_>) -> Result<(), Rejection> {
     match route {
-        ApiRoute::Metrics if access::hides_private(api, request) => Err(api.tokens.required()),
+        ApiRoute::Metrics if !access::is_operator(api, request) && !request.may_read_metrics() => {
+            Err(api.tokens.required())
+        }
         ApiRoute::Logs { .. } | ApiRoute::QueuedRequest { .. }
             if !api.tokens.is_authorized(request.head) =>
         {
@@ -286,7 +288,7 @@ async fn call_handler(
             Ok(health::ready(&api.readiness, kernel_identifies_callers))
         }
         ApiRoute::Metrics => health::metrics(api).await,
-        ApiRoute::Page => page::handle(api, &head.method, query),
+        ApiRoute::Page => page::handle(api, &request).await,
         ApiRoute::Document => documents::handle(api, &request).await,
         ApiRoute::GatewayDocument => Ok(documents::of_gateway()),
         ApiRoute::StatusAll => Ok(status::all(api, &request).await),

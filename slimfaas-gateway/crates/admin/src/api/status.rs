@@ -23,7 +23,7 @@ pub(super) async fn all(api: &Api, request: &ApiRequest<'_>) -> Response<Body> {
     let statuses: Vec<FunctionStatus> = view
         .functions()
         .iter()
-        .filter(|function| audience.sees(function))
+        .filter(|function| audience.lists(function))
         .map(|function| visible_status(&audience, function, &unmet_dependencies))
         .collect();
     json(&statuses)
@@ -74,6 +74,8 @@ fn visible_status(
     if !audience.sees_private(function) {
         status.problems.clear();
         status.services.clear();
+    }
+    if !audience.sees_callers(function) {
         status.callers.clear();
     }
     status

@@ -88,7 +88,7 @@ impl ScaleSubject<'_> {
 pub(super) async fn all(api: &Api, request: &ApiRequest<'_>) -> Response<Body> {
     let audience = access::audience(api, request).await;
     for function in api.registry.view().functions() {
-        if function.spec.has_routes && audience.sees(function) {
+        if function.spec.has_routes && audience.lists(function) {
             api.wake_now(function);
         }
     }

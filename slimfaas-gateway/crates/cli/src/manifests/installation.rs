@@ -166,13 +166,31 @@ fn examine_pod_security(inventory: &Inventory, gateway: &Gateway, findings: &mut
 
 /// Warns if a gateway is behind an ingress whose clients it cannot tell apart.
 fn examine_clients(inventory: &Inventory, gateway: &Gateway, findings: &mut Vec<Finding>) {
-    let declares_proxies = !gateway.config.trusted_proxies.is_empty();
-    if declares_proxies || !inventory.is_behind_ingress(&gateway.object) {
+    if !inventory.is_behind_ingress(&gateway.object) {
         return;
     }
 
-    let mut objects = inventory.objects.iter();
-    if !objects.any(|object| recognizes_as_ingress(gateway, object)) {
+    let config = &gateway.config;
+    let controller_namespaces: Vec<String> = inventory
+        .objects
+        .iter()
+        .filter(|object| recognizes_as_ingress(gateway, object))
+        .map(|object| namespace(object).to_owned())
+        .collect();
+    let is_trusted = controller_namespaces
+        .iter()
+        .any(|name| *name == config.namespace || config.proxy_namespaces.contains(name));
+    if is_trusted {
+        return;
+    }
+
+    // A declared network is not enough for a pod that the gateway sees.
+    if !controller_namespaces.is_empty() {
+        let message = "is behind an ingress, but does not trust the namespace of any controller, so \
+                       all external callers count as one client; add the namespace of yours to \
+                       SlimFaas__ProxyNamespaces";
+        findings.push(Finding::warning(&gateway.object, message));
+    } else if config.trusted_proxies.is_empty() {
         let message = "is behind an ingress, but no controller that it can recognize was found in \
                        the namespaces that it watches, so all external callers count as one client, \
                        and one of them can fill the share of all; list the controller's pods or \

@@ -136,7 +136,7 @@ pub(super) const ANNOTATIONS: &[Annotation] = &[
         name: "SlimFaas/ReplicasStartAsSoonAsOneFunctionRetrieveARequest",
         allowed: "`true`, `false`",
         default: "`false`",
-        doc: "A call to any function counts as a call to this one.",
+        doc: "A call to any function of the same namespace counts as a call to this one.",
         read: |draft, from| {
             draft.spec.wakes_with_any = draft.choice(from, BOOLEANS, draft.last.wakes_with_any)
         },
@@ -168,7 +168,8 @@ pub(super) const ANNOTATIONS: &[Annotation] = &[
               which callers may publish them; an unknown prefix counts as `Private:`. With \
               `Stored:`, an event is [queued as one \
               call](../guides/events.md#stored-subscriptions) instead of being broadcast to every \
-              replica.",
+              replica. `paid@shop` receives `paid` [from the namespace \
+              `shop`](events.md#several-namespaces).",
         read: lists::subscribe_events,
     },
     Annotation {

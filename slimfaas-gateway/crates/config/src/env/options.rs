@@ -17,6 +17,7 @@ pub(super) const FUNCTION_DOMAINS: &str = "SlimFaas__FunctionDomains";
 pub(super) const LISTEN_ADDRESS: &str = "SlimFaas__Listen__Address";
 pub(super) const LOG_FILTER: &str = "SlimFaas__Log__Filter";
 pub(super) const NAMESPACE: &str = "SlimFaas__Namespace";
+pub(super) const NAMESPACE_LABEL: &str = "SlimFaas__NamespaceLabel";
 pub(super) const ORCHESTRATOR: &str = "SlimFaas__Orchestrator";
 pub(super) const PEER_NODES: &str = "SlimFaas__Peer__Nodes";
 pub(super) const PORTS: &str = "SlimFaas__Ports";
@@ -78,7 +79,7 @@ const OPTIONS: &[EnvOption] = &[
         }),
     },
     EnvOption {
-        names: &["SlimFaas__NamespaceLabel"],
+        names: &[NAMESPACE_LABEL],
         default: "",
         doc: "The label by which further namespaces \
               [join at run time](../operations/namespaces.md#namespaces-that-come-and-go). The \
@@ -286,6 +287,28 @@ const OPTIONS: &[EnvOption] = &[
         ),
     },
     EnvOption {
+        names: &["SlimFaas__ProxyNamespaces"],
+        default: "kube-system",
+        doc: "The namespaces of ingress controllers. Only their pods, and those of the gateway's \
+              namespace, count as [proxies](kubernetes.md#clients-behind-a-proxy) by a label or \
+              by a network in `SlimFaas__TrustedProxies`.",
+        value: List("names, separated by commas", |draft, text| {
+            let namespaces = entries(text).map(values::namespace).collect();
+            set(&mut draft.config.proxy_namespaces, namespaces)
+        }),
+    },
+    EnvOption {
+        names: &["SlimFaas__MonitoringCallers"],
+        default: "monitoring/*",
+        doc: "The workloads that read `/metrics` of a cluster-wide gateway without a token, as \
+              `namespace/workload` or `namespace/*`. The chart sets it to \
+              `agent.monitoring.callers`.",
+        value: List("callers, separated by commas", |draft, text| {
+            let callers = entries(text).map(values::caller).collect();
+            set(&mut draft.config.monitoring_callers, callers)
+        }),
+    },
+    EnvOption {
         names: &["SlimFaas__HidePrivateFunctions"],
         default: "false",
         doc: "Hides private functions and jobs from external callers in the status and wake \
@@ -329,6 +352,17 @@ const OPTIONS: &[EnvOption] = &[
               `localhost`.",
         value: List("domains, separated by commas", |draft, text| {
             set(&mut draft.config.function_domains, values::domains(text))
+        }),
+    },
+    EnvOption {
+        names: &["SlimFaas__HostNamespaces"],
+        default: "",
+        doc: "Grants host names to namespaces, as in `www.example.com=shop`. With a cluster-wide \
+              gateway, `SlimFaas/Hosts` of another namespace can otherwise list only names below \
+              `NAMESPACE.DOMAIN`.",
+        value: List("`HOST=NAMESPACE`, separated by commas", |draft, text| {
+            let grants = entries(text).map(values::host_grant).collect();
+            set(&mut draft.config.host_namespaces, grants)
         }),
     },
     EnvOption {

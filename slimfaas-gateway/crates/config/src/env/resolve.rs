@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::draft::{ConfigDraft, OrchestratorKind};
-use super::options::{FUNCTION_DOMAINS, ORCHESTRATOR, PEER_NODES};
+use super::options::{FUNCTION_DOMAINS, NAMESPACE_LABEL, ORCHESTRATOR, PEER_NODES};
 use crate::fixed_functions::{self, KEY as FIXED_LIST};
 use crate::settings::{Config, CorsOrigins, OrchestratorConfig};
 
@@ -23,6 +23,7 @@ pub(super) fn resolve_dependent_options(draft: &mut ConfigDraft) {
 
     check_nodes(draft);
     check_domains(draft);
+    check_urls(draft);
 }
 
 fn choose_orchestrator(draft: &mut ConfigDraft) -> OrchestratorConfig {
@@ -112,6 +113,20 @@ fn check_nodes(draft: &mut ConfigDraft) {
     } else if draft.config.peer.key_file.is_none() {
         let message = "gateways need a shared key: set SlimFaas__Peer__KeyFile on all of them";
         draft.reject(PEER_NODES, message);
+    }
+}
+
+/// Rejects Service URLs on a cluster-wide gateway. A tenant's ExternalName Service could lead the
+/// gateway, whose identity passes all guards, to the private pods of another tenant.
+fn check_urls(draft: &mut ConfigDraft) {
+    if draft.config.namespace_label.is_some()
+        && let Ok(templates) = draft.config.url_templates()
+        && !templates.uses_pod_addresses()
+    {
+        let message = "a cluster-wide gateway must call pods by their addresses, since tenants \
+                       control the names; use {pod_ip} as the host in SlimFaas__BaseFunctionUrl \
+                       and SlimFaas__BaseFunctionPodUrl, or install with clusterWide=false";
+        draft.reject(NAMESPACE_LABEL, message);
     }
 }
 

@@ -4,6 +4,8 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
 use std::time::Duration;
 
+use slimfaas_model::access::visibility::CallerSelector;
+
 use super::schema::OptionValue;
 use super::*;
 use crate::jobs::JobsConfiguration;
@@ -146,6 +148,9 @@ fn the_defaults() {
         release_percent: 0,
         identity_headers: Vec::new(),
         hides_private: false,
+        proxy_namespaces: vec!["kube-system".to_owned()],
+        monitoring_callers: vec![CallerSelector::parse("monitoring/*").unwrap()],
+        host_namespaces: [].into(),
         waiting_page: None,
         cors: CorsOrigins::Any,
         allowed_hosts: vec![],
@@ -271,6 +276,9 @@ fn every_field_has_an_option() {
         release_percent: 0,
         identity_headers: Vec::new(),
         hides_private: false,
+        proxy_namespaces: vec!["kube-system".to_owned()],
+        monitoring_callers: vec![CallerSelector::parse("monitoring/*").unwrap()],
+        host_namespaces: [].into(),
         waiting_page: None,
         cors: CorsOrigins::Listed(vec![]),
         // Nothing by default.
@@ -914,4 +922,15 @@ fn an_invalid_environment_reads_as_a_list() {
 #[test]
 fn the_document_is_up_to_date() {
     crate::check_document("docs/reference/configuration.md", &reference());
+}
+
+#[test]
+fn a_cluster_wide_gateway_rejects_service_urls() {
+    let label = ("SlimFaas__NamespaceLabel", "served=yes");
+    for option in ["SlimFaas__BaseFunctionUrl", "SlimFaas__BaseFunctionPodUrl"] {
+        let by_name = (option, "http://{pod_name}.{function_name}.{namespace}:80");
+        assert!(load(vars(&[by_name])).is_ok());
+        assert!(load(vars(&[label, by_name])).is_err());
+        assert!(load(vars(&[label, (option, "https://{pod_ip}:443")])).is_ok());
+    }
 }

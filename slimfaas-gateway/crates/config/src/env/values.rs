@@ -6,6 +6,7 @@ use std::str::FromStr as _;
 use std::time::Duration;
 
 use slimfaas_model::access::callback::CallbackNetworks;
+use slimfaas_model::access::visibility::CallerSelector;
 use slimfaas_model::net::address::Address;
 use slimfaas_model::net::host;
 use slimfaas_model::net::network::{IpNetwork, NotANetwork};
@@ -390,6 +391,22 @@ pub(super) fn domains(text: &str) -> Result<Vec<String>, OptionError> {
     entries(text)
         .map(|name| host::domain_name(name).ok_or_else(|| OptionError::entry(allowed, name)))
         .collect()
+}
+
+/// Parses `HOST=NAMESPACE`.
+pub(super) fn host_grant(entry: &str) -> Result<(String, String), OptionError> {
+    let invalid = || OptionError::entry("entries such as www.example.com=shop", entry);
+    let (name, owner) = entry.split_once('=').ok_or_else(invalid)?;
+    Ok((
+        host::domain_name(name).ok_or_else(invalid)?,
+        namespace(owner)?,
+    ))
+}
+
+/// Parses `namespace/workload` or `namespace/*`.
+pub(super) fn caller(entry: &str) -> Result<CallerSelector, OptionError> {
+    CallerSelector::parse(entry)
+        .ok_or_else(|| OptionError::entry("namespace/workload or namespace/*", entry))
 }
 
 /// Parses a Kubernetes namespace name (an RFC 1123 label).

@@ -189,7 +189,7 @@ impl PodIndex {
     }
 
     /// Returns the pods with a workload digest that have not ended, the untrusted ones first.
-    pub(super) fn with_digest(&self, workload: NameDigest) -> impl Iterator<Item = &PodFacts> {
+    pub(crate) fn with_digest(&self, workload: NameDigest) -> impl Iterator<Item = &PodFacts> {
         self.by_digest
             .get(&workload)
             .filter_map(|pod| self.get(&pod.uid))

@@ -116,6 +116,12 @@ impl NetworkPolicies {
         }
     }
 
+    /// Returns whether a policy may reject a connection to a pod of the namespace.
+    pub(super) fn may_restrict(&self, namespace: &str) -> bool {
+        let namespace = namespace_digest(namespace);
+        self.by_namespace.contains_key(&namespace) || self.is_unreadable(namespace)
+    }
+
     fn restricts_egress(&self, namespace: &str) -> bool {
         self.of(Some(namespace_digest(namespace)))
             .any(PolicyFacts::restricts_egress)

@@ -13,6 +13,7 @@ use super::exclusions::Exclusions;
 use super::gateways::GatewayFacts;
 use super::operators::{OperatorIndex, operated_state};
 use super::pods::PodIndex;
+use super::policies::NetworkPolicies;
 use super::records::ReconcilerFindings;
 use super::tracked_pod::{Replacement, ThawCheck, TrackedPod};
 use super::workloads::{TrackedWorkload, WorkloadIndex};
@@ -22,6 +23,7 @@ use super::{records, routable, thaws};
 pub(super) struct ReportSources<'a> {
     pub(super) workloads: &'a WorkloadIndex,
     pub(super) pods: &'a PodIndex,
+    pub(super) policies: &'a NetworkPolicies,
     pub(super) autoscalers: &'a Autoscalers,
     pub(super) exclusions: &'a Exclusions,
     pub(super) claims: &'a SharedClaims,
@@ -67,6 +69,7 @@ impl ReportSources<'_> {
                     .pods
                     .of_workload(workload)
                     .any(TrackedPod::has_http_probe),
+                has_network_policies: self.policies.may_restrict(&id.namespace),
                 lost_pods: thaws::lost_pods(self.pods, workload, &parsed.spec),
                 operated: operated_state(self.pods, workload, parsed).map(Arc::new),
                 has_pausable_autoscaler: self

@@ -72,7 +72,7 @@ impl DirectAccess {
 }
 
 /// A set of callers, written as `workload`, `namespace/workload` or `namespace/*`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct CallerSelector {
     /// Namespace of the callers. An empty one stands for the function's; see [`Self::relative_to`].
     pub namespace: String,

@@ -1,6 +1,7 @@
 //! Host names: their syntax, and which of them belong to the gateway and which to functions.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 /// Maximum length of a domain name, in bytes (RFC 1035 §2.3.4).
@@ -185,6 +186,9 @@ pub struct HostRules {
     pub gateway_names: Vec<String>,
     /// Namespace of the gateway's Service; `None` in local mode.
     pub namespace: Option<String>,
+    /// The namespace to which the operator has granted each name (`SlimFaas__HostNamespaces`).
+    /// `None` if every namespace may list every name.
+    pub grants: Option<BTreeMap<String, String>>,
 }
 
 impl HostRules {
@@ -192,6 +196,23 @@ impl HostRules {
     /// a name, since it would receive all calls and tokens.
     pub fn is_gateway(&self, name: &str) -> bool {
         name == "localhost" || self.is_listed(name) || self.is_service(name) || is_address(name)
+    }
+
+    /// Returns whether the functions of `namespace` may list a name in `SlimFaas/Hosts`: it is
+    /// granted to them, or is below `NAMESPACE.DOMAIN`.
+    pub fn is_available_to(&self, name: &str, namespace: &str) -> bool {
+        let Some(grants) = &self.grants else {
+            return true;
+        };
+        if let Some(owner) = grants.get(name) {
+            return owner == namespace;
+        }
+
+        let labels = self.function_labels(name).unwrap_or_default();
+        let is_below = labels
+            .rsplit_once('.')
+            .is_some_and(|(_, last)| last == namespace);
+        is_below || self.namespace.as_deref() == Some(namespace)
     }
 
     fn is_listed(&self, name: &str) -> bool {
@@ -309,6 +330,7 @@ mod tests {
             ]),
             gateway_names: names(&["faas.example.com", ".ops.example.com"]),
             namespace: Some("functions".to_owned()),
+            grants: None,
         };
 
         for (name, expected) in [

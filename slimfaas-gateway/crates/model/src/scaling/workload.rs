@@ -32,6 +32,8 @@ pub struct WorkloadState {
     pub wake_step: Option<WakeStep>,
     /// One of the probes that the gateway runs sends an HTTP request.
     pub has_http_probe: bool,
+    /// The namespace has NetworkPolicies, or they cannot be read.
+    pub has_network_policies: bool,
     /// Name of an unfinished Job of the member's group.
     pub running_job: Option<Arc<str>>,
     /// Kinds and names of the objects in the group's namespace whose pods no gateway can stop.

@@ -209,7 +209,7 @@ async fn serve_connection(
 
     // Only the port of a Service can carry protocols other than HTTP.
     if let Some(service) = connection.service.as_deref() {
-        let Some(function) = Box::pin(connection.admit_to_service(service)).await else {
+        let Some(function) = Box::pin(connection.admit_to_service()).await else {
             return;
         };
         let authorization = &service.authorization;

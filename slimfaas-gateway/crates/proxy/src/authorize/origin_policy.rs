@@ -220,6 +220,7 @@ mod tests {
             function_domains: vec!["apps.corp".to_owned()],
             gateway_names: vec!["gateway.corp".to_owned()],
             namespace: Some("functions".to_owned()),
+            grants: None,
         };
         OriginPolicy {
             cors,
@@ -234,6 +235,7 @@ mod tests {
             function_domains: vec!["localhost".to_owned()],
             gateway_names,
             namespace: None,
+            grants: None,
         };
         OriginPolicy {
             cors,

@@ -8,17 +8,18 @@ use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::Waker;
+use std::time::Duration;
 
 use http::{HeaderMap, HeaderValue, request};
 use slimfaas_ebpf::contract::{CallerReply, IdentityEntry, IdentityFlags, NameDigest, Verdict};
 use slimfaas_model::access::caller::{Access, Caller};
 use slimfaas_model::access::visibility::Trust;
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::net::network::IpNetwork;
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_platform::drain;
 use slimfaas_platform::net::TcpStream;
 use slimfaas_platform::net::socket_options::kernel_caller;
+use slimfaas_registry::PeerPod;
 use slimfaas_registry::agents::protection::DeniedCaller;
 use slimfaas_registry::live::Live;
 use slimfaas_registry::stats::edges::CallCounts;
@@ -38,6 +39,9 @@ use crate::client::timeouts::ConnectionActivity;
 use crate::rejection::Rejection;
 use crate::wire::headers::{CALLBACK, X_FORWARDED_FOR, is_forwarded};
 
+/// Time for which a peer stays trusted as a proxy. It may turn out to be a tenant's new pod.
+const PROXY_RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+
 /// An accepted connection and what is known of its client. Lives as long as the connection, also
 /// after an upgrade.
 pub(crate) struct Connection {
@@ -56,8 +60,8 @@ pub(crate) struct Connection {
     pub(crate) service: Option<Box<ServiceClient>>,
     /// The caller identified by address, used if the kernel has no answer.
     caller_by_address: OnceCell<Caller>,
-    /// The peer has been recognized as an ingress controller.
-    is_ingress: Cell<bool>,
+    /// The peer counts as a proxy before this time.
+    proxy_until: Cell<Tick>,
     /// The counters that the last request used.
     cached_counters: RefCell<Option<CallerCounters>>,
     pub(crate) activity: Arc<ConnectionActivity>,
@@ -112,7 +116,7 @@ impl Connection {
             is_agent,
             service: None,
             caller_by_address: OnceCell::new(),
-            is_ingress: Cell::new(false),
+            proxy_until: Cell::new(Tick(0)),
 
             // Limits and lifetime.
             activity,
@@ -204,22 +208,49 @@ impl Connection {
 
     /// Returns the accounted client like `client`, given the value of the last `X-Forwarded-For`.
     pub(crate) fn client_behind<'a>(&self, forwarded: impl FnOnce() -> Option<&'a str>) -> IpAddr {
-        forwarded_client(
-            self.peer.ip(),
-            forwarded,
-            &self.core.gateway.trusted_proxies,
-            || self.is_from_ingress(),
-        )
+        // The header comes first, since most callers have none, and the lookup takes a lock.
+        match forwarded() {
+            Some(chain) if self.is_trusted_proxy() => last_address(chain).unwrap_or(self.peer.ip()),
+            _ => self.peer.ip(),
+        }
     }
 
-    /// Returns whether the peer is a well-known ingress controller. Only a yes is cached, since a
-    /// pod may become known after its first request.
-    fn is_from_ingress(&self) -> bool {
-        if !self.is_ingress.get() {
-            let callers = &self.core.gateway.callers;
-            self.is_ingress.set(callers.is_ingress(self.peer.ip()));
+    /// Returns whether the peer may name its clients. Only a yes is cached, since a pod may become
+    /// known after its first request.
+    fn is_trusted_proxy(&self) -> bool {
+        let now = Tick::of(clock::now());
+        if now < self.proxy_until.get() {
+            return true;
         }
-        self.is_ingress.get()
+
+        let Gateway {
+            tenancy,
+            trusted_proxies,
+            ..
+        } = self.gateway();
+        let pod = self.peer_pod();
+        let is_trusted = tenancy.trusts_as_proxy(self.peer.ip(), pod.as_ref(), trusted_proxies);
+        if is_trusted {
+            self.proxy_until.set(now + PROXY_RECHECK_INTERVAL);
+        }
+        is_trusted
+    }
+
+    /// Returns the peer's pod. The first connections of a pod have no tag, so its address counts too.
+    pub(crate) fn peer_pod(&self) -> Option<PeerPod> {
+        let identity = self
+            .kernel_workload_digest
+            .filter(|digest| *digest != NameDigest::NONE);
+        self.gateway().callers.peer_pod(self.peer.ip(), identity)
+    }
+
+    /// Returns the served namespace of the peer's pod, even if the pod is untrusted or relays the
+    /// request.
+    pub(crate) fn pod_namespace(&self) -> Option<Arc<str>> {
+        match self.presumed_caller() {
+            Caller::Pod { workload: id, .. } | Caller::Job { job: id } => Some(id.namespace),
+            Caller::Outside | Caller::Page | Caller::Gateway | Caller::Operator => None,
+        }
     }
 
     /// Returns whether a declared proxy sent the request, which makes it external. A declared
@@ -306,7 +337,7 @@ impl Connection {
         self.record_denial_by(denial_rule(caller, &function.id), function);
     }
 
-    fn record_denial_by(&self, rule: &str, function: &Function) {
+    pub(crate) fn record_denial_by(&self, rule: &str, function: &Function) {
         let name = match self.known_caller() {
             Some(Caller::Pod { workload: id, .. } | Caller::Job { job: id }) => {
                 format!("{}/{}", id.namespace, id.name)
@@ -391,31 +422,6 @@ fn denial_rule(caller: &Caller, function: &FunctionId) -> &'static str {
     }
 }
 
-/// Returns the client behind a `trusted` proxy, or behind an ingress controller if no proxy is
-/// declared. With declared proxies, the client also decides who may delete a job's run, so a pod's
-/// labels must not let it choose one.
-fn forwarded_client<'a>(
-    peer: IpAddr,
-    forwarded: impl FnOnce() -> Option<&'a str>,
-    trusted: &[IpNetwork],
-    is_ingress: impl FnOnce() -> bool,
-) -> IpAddr {
-    // The header comes first, since most callers have none, and `is_ingress` takes a lock.
-    let Some(chain) = forwarded() else {
-        return peer;
-    };
-
-    let is_proxy = if trusted.is_empty() {
-        is_ingress()
-    } else {
-        trusted.iter().any(|proxy| proxy.contains(peer))
-    };
-    if !is_proxy {
-        return peer;
-    }
-    last_address(chain).unwrap_or(peer)
-}
-
 /// Parses the last address in a value of `X-Forwarded-For`.
 fn last_address(chain: &str) -> Option<IpAddr> {
     let last = chain.rsplit(',').next()?.trim();
@@ -478,42 +484,18 @@ fn ask_kernel(core: &Core, stream: &TcpStream) -> Option<CallerReply> {
 mod tests {
     use super::*;
 
-    #[track_caller]
-    fn check(peer: &str, forwarded: Option<&str>, expected: &str) {
-        let trusted: Vec<IpNetwork> = ["10.0.0.1", "10.1.0.0/16"]
-            .map(|text| text.parse().unwrap())
-            .into();
-        // Declared proxies replace the recognition of ingress controllers.
-        let client = forwarded_client(peer.parse().unwrap(), || forwarded, &trusted, || true);
-        assert_eq!(
-            client,
-            expected.parse::<IpAddr>().unwrap(),
-            "{peer} {forwarded:?}"
-        );
-    }
-
     #[test]
-    fn trusts_forwarded_for_from_listed_proxies() {
-        check("10.0.0.1", Some("192.0.2.7"), "192.0.2.7");
-        check("10.1.2.3", Some("203.0.113.1, 192.0.2.7"), "192.0.2.7");
-        check("10.1.2.3", Some("192.0.2.7:4711"), "192.0.2.7");
-        check("10.0.0.1", Some("2001:db8::1"), "2001:db8::1");
-        check("10.0.0.1", Some("[2001:db8::1]:80"), "2001:db8::1");
-    }
-
-    #[test]
-    fn trusts_forwarded_for_from_an_ingress_if_no_proxy_is_listed() {
-        for (is_ingress, expected) in [(true, "192.0.2.7"), (false, "10.0.0.2")] {
-            let forwarded = || Some("203.0.113.1, 192.0.2.7");
-            let client = forwarded_client([10, 0, 0, 2].into(), forwarded, &[], || is_ingress);
-            assert_eq!(client.to_string(), expected);
+    fn the_client_is_the_last_forwarded_address() {
+        for (chain, expected) in [
+            ("192.0.2.7", Some("192.0.2.7")),
+            ("203.0.113.1, 192.0.2.7", Some("192.0.2.7")),
+            ("192.0.2.7:4711", Some("192.0.2.7")),
+            ("2001:db8::1", Some("2001:db8::1")),
+            ("[2001:db8::1]:80", Some("2001:db8::1")),
+            ("192.0.2.7, unknown", None),
+        ] {
+            let client = last_address(chain).map(|address| address.to_string());
+            assert_eq!(client.as_deref(), expected, "{chain}");
         }
-    }
-
-    #[test]
-    fn ignores_forwarded_for_from_others_or_without_an_address() {
-        check("10.0.0.2", Some("192.0.2.7"), "10.0.0.2");
-        check("10.0.0.1", None, "10.0.0.1");
-        check("10.0.0.1", Some("192.0.2.7, unknown"), "10.0.0.1");
     }
 }

@@ -16,6 +16,7 @@ use super::proxy_warnings::ProxyWarnings;
 use super::stats::TrafficStats;
 use crate::authorize::origin_policy::OriginPolicy;
 use crate::authorize::port_guard::PortGuard;
+use crate::authorize::tenancy::Tenancy;
 use crate::budget::body::BodyMemory;
 use crate::client::admission::Admission;
 use crate::client::streams::StreamExecutor;
@@ -66,8 +67,8 @@ pub struct Gateway {
     pub trusted_proxies: Vec<IpNetwork>,
     /// Reports internal callers that appear to be proxies.
     pub proxy_warnings: ProxyWarnings,
-    /// Hides the names of private functions and jobs from external callers.
-    pub hides_private: bool,
+    /// The boundaries between namespaces.
+    pub tenancy: Arc<Tenancy>,
     /// Traffic counters for metrics.
     pub stats: Arc<TrafficStats>,
     /// Records spans; `None` if no traces are exported.

@@ -2,15 +2,14 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, OnceLock};
 
 use http::request;
 use slimfaas_config::{Config, EventLimits};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::net::client::ClientId;
 use slimfaas_model::stats::BudgetState;
-use slimfaas_platform::clock::Instant;
 use slimfaas_platform::metrics::Instruments;
 use slimfaas_platform::resources::ProcessBudget;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -64,8 +63,6 @@ pub struct Events {
     /// A permit for each file that is being parsed.
     pub(super) parse_permits: Semaphore,
     pub(super) limits: EventLimits,
-    /// Arrival of the first event after the gateway's own namespace was listed.
-    pub(super) first_event_at: OnceLock<Instant>,
 }
 
 /// The directory for event bodies could not be prepared.
@@ -118,7 +115,6 @@ impl Events {
             memory_kib,
             backlogs: EventBacklogs::default(),
             limits,
-            first_event_at: OnceLock::new(),
         })
     }
 

@@ -6,17 +6,16 @@
 
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
 
 use http::{Response, request};
 use slimfaas_model::access::caller::Caller;
 use slimfaas_model::net::client::ClientId;
 use slimfaas_platform::clock;
-use slimfaas_registry::listing::Listing;
 use slimfaas_registry::view::View;
 use slimfaas_telemetry::propagation;
 use tokio::sync::mpsc;
 
+use super::address::{self, EventAddress};
 use super::backlog::PendingEvent;
 use super::delivery::{DeliveryTask, PublishedEvent};
 use super::limits::{Events, Publishing};
@@ -39,9 +38,6 @@ use crate::upstream::offer::ForwardFailure;
 use crate::upstream::outbound;
 use crate::wire::headers;
 
-/// Time after a gateway's first event in which events wait for namespaces that are being listed.
-const START_WINDOW: Duration = Duration::from_secs(30);
-
 const DELAY_WITHOUT_STORE: &str = "SlimFaas-Delay and SlimFaas-Not-Before apply only to stored \
     subscriptions, and this event has none: subscribe to it as Stored:EVENT";
 
@@ -61,8 +57,10 @@ pub(crate) async fn serve(
         Err(rejection) => return outcome.reject(rejection),
     }
 
-    if let Err(rejection) = wait_for_subscribers(&connection, events, intake).await {
-        return outcome.reject(rejection);
+    // A starting gateway knows neither the publisher nor its subscribers.
+    let registry = &connection.gateway().registry;
+    if !registry.wait_for_listing(View::has_started).await {
+        return outcome.reject(Rejection::NotListed);
     }
     let received = match receive_event(&connection, events, &call, &head, body).await {
         Ok(received) => received,
@@ -89,39 +87,22 @@ fn destination_of(call: &EventCall<'_>, head: &request::Parts) -> Destination {
     Destination::Event(name.flatten().map(Box::from))
 }
 
-/// Waits until enough subscribers are known to publish an event.
-async fn wait_for_subscribers(
-    connection: &Connection,
-    events: &Events,
-    intake: Option<&dyn Intake>,
-) -> Result<(), Rejection> {
-    let has_store = intake.is_some();
-    let is_ready = |view: &View| {
-        // A starting gateway would deliver events only to external targets.
-        if !view.has_started() {
-            return false;
-        }
-        let first_event_at = events.first_event_at.get_or_init(clock::now);
-        !awaits_namespaces(view.listing(), has_store, first_event_at.elapsed())
-    };
+/// Resolves the name of an event, and waits briefly if its namespace is being listed.
+async fn resolve_address(connection: &Connection, publisher: &Caller, name: &str) -> EventAddress {
+    let gateway = connection.gateway();
+    let pod_namespace = connection.pod_namespace();
+    let address =
+        EventAddress::resolve(&gateway.tenancy, publisher, pod_namespace.as_deref(), name);
 
-    let registry = &connection.gateway().registry;
-    if registry.wait_for_listing(is_ready).await {
-        Ok(())
-    } else {
-        Err(Rejection::NotListed)
-    }
-}
-
-/// Returns whether events wait for namespaces that may have stored subscriptions. They do so only
-/// after a start, since a namespace whose list keeps failing must not stop the events of others.
-fn awaits_namespaces(listing: &Listing, has_store: bool, since_first_event: Duration) -> bool {
-    has_store && listing.is_in_progress() && since_first_event < START_WINDOW
+    // `Subscribers::find` handles a namespace that stays unlisted.
+    let is_listed = |view: &View| view.listing().covers(&address.namespace);
+    gateway.registry.wait_for_listing(is_listed).await;
+    address
 }
 
 /// A valid event whose body is complete.
 struct ReceivedEvent {
-    name: Arc<str>,
+    address: EventAddress,
     publisher: Caller,
     payload: Payload,
     publishing: Publishing,
@@ -145,7 +126,14 @@ async fn receive_event(
     if let Some(name) = &name_in_head {
         // An event without subscribers is rejected before its body is read. Subscribers may change
         // during the read, so `publish` looks them up again.
-        Subscribers::find(connection, &events.external, &publisher, name, &call.path)?;
+        let address = resolve_address(connection, &publisher, name).await;
+        Subscribers::find(
+            connection,
+            &events.external,
+            &publisher,
+            &address,
+            &call.path,
+        )?;
     }
 
     let gateway = connection.gateway();
@@ -161,7 +149,7 @@ async fn receive_event(
         None => receive::name_in_body(event_types)?,
     };
     Ok(ReceivedEvent {
-        name: name.into(),
+        address: resolve_address(connection, &publisher, &name).await,
         publisher,
         payload,
         publishing,
@@ -179,12 +167,18 @@ async fn publish(
     trace: &mut Trace,
 ) -> Result<Response<Body>, Rejection> {
     let gateway = connection.gateway();
-    let name = received.name;
+    let address = received.address;
+    let name = Arc::clone(&address.subscription);
     let publisher = received.publisher;
     let received_at = clock::unix_millis();
 
-    let subscribers =
-        Subscribers::find(connection, &events.external, &publisher, &name, &call.path)?;
+    let subscribers = Subscribers::find(
+        connection,
+        &events.external,
+        &publisher,
+        &address,
+        &call.path,
+    )?;
     if subscribers.stored.is_empty() && has_delay(&head.headers) {
         return Err(Rejection::Invalid(DELAY_WITHOUT_STORE.to_owned()));
     }
@@ -203,6 +197,10 @@ async fn publish(
     let preferences = Preferences::of(&head.headers);
     let origin = EventOrigin::of(connection, &head);
     rewrite_for_subscribers(&mut head, call, connection);
+    if address.is_foreign {
+        address::remove_credentials(&mut head);
+    }
+
     let span = trace::begin_send(trace, &name);
     for (name, value) in span.headers {
         propagation::set_header(&mut head.headers, name, value);
@@ -276,30 +274,4 @@ fn fan_out(
         }
     }
     reports
-}
-
-#[cfg(test)]
-mod tests {
-    use slimfaas_registry::listing::ListState;
-
-    use super::*;
-
-    #[test]
-    fn waits_for_pending_namespaces_only_after_a_start_with_a_store() {
-        let except = |state| Listing::AllExcept([("shop".into(), state)].into());
-
-        for (listing, has_store, since_first_event, expected) in [
-            (except(ListState::Pending), true, Duration::ZERO, true),
-            (except(ListState::Pending), true, START_WINDOW, false),
-            (except(ListState::Pending), false, Duration::ZERO, false),
-            (except(ListState::Denied), true, Duration::ZERO, false),
-            (Listing::COMPLETE, true, Duration::ZERO, false),
-        ] {
-            assert_eq!(
-                awaits_namespaces(&listing, has_store, since_first_event),
-                expected,
-                "{listing:?} {has_store} {since_first_event:?}"
-            );
-        }
-    }
 }

@@ -89,7 +89,7 @@ impl DeliveryRecord {
             self.target = None;
             self.error = None;
         }
-        if is_foreign && gateway.hides_private {
+        if namespace.is_some_and(|name| !gateway.tenancy.reveals_private(publisher, name)) {
             self.function = None;
             self.namespace = None;
             self.id = None;
@@ -145,7 +145,7 @@ pub(super) struct PublishProgress {
 pub(super) enum Durability {
     /// All subscribers have stored subscriptions.
     Stored,
-    /// All known subscribers have stored subscriptions, but a namespace is not listed.
+    /// All known subscribers have stored subscriptions, but their namespace is only partly listed.
     StoredForListed,
     /// At least one subscriber gets a broadcast.
     Broadcast,

@@ -12,7 +12,6 @@ use slimfaas_platform::clock;
 use super::delivery::PublishedEvent;
 use super::spool::{Payload, SpoolError};
 use crate::authorize::call::AuthorizedCall;
-use crate::authorize::visibility::is_inside;
 use crate::budget::body::Purpose;
 use crate::context::connection::Connection;
 use crate::queued::enqueue::{self, CallHead};
@@ -131,10 +130,9 @@ pub(super) async fn store(
             limit: "memory for bodies",
         },
         Rejection::StoreFull(mut full) => {
-            if connection.gateway().hides_private {
-                full.queue
-                    .take_if(|queue| !is_inside(&event.publisher, &queue.namespace));
-            }
+            let tenancy = &connection.gateway().tenancy;
+            full.queue
+                .take_if(|queue| !tenancy.reveals_private(&event.publisher, &queue.namespace));
             Rejection::StoreFull(full)
         }
         other => other,

@@ -8,9 +8,9 @@ use slimfaas_model::access::caller::Caller;
 use slimfaas_model::access::path::RequestPath;
 use slimfaas_model::access::visibility::{SubscriptionMode, Visibility};
 use slimfaas_model::spec::UpstreamProtocol;
-use slimfaas_registry::listing::{ListState, Listing};
 use slimfaas_registry::view::{Endpoint, Function};
 
+use super::address::EventAddress;
 use crate::authorize::call::AuthorizedCall;
 use crate::authorize::delivery::AuthorizedDelivery;
 use crate::context::connection::Connection;
@@ -81,7 +81,7 @@ pub(super) struct Subscribers {
     /// Functions in whose queues the event is stored.
     pub(super) stored: Vec<AuthorizedCall>,
     pub(super) external: Vec<(AuthorizedDelivery<'static>, Arc<Endpoint>)>,
-    /// All namespaces are listed, so there is no further subscriber.
+    /// The event's namespace is listed, so there is no further subscriber.
     pub(super) is_complete: bool,
 }
 
@@ -92,12 +92,21 @@ impl Subscribers {
         connection: &Connection,
         targets: &[ExternalTarget],
         caller: &Caller,
-        event: &str,
+        address: &EventAddress,
         path: &RequestPath<'_>,
     ) -> Result<Self, Rejection> {
         let view = connection.gateway().registry.view();
-        let mut authorized: Vec<_> = view
-            .iter()
+        let event = &*address.subscription;
+        let is_complete = view.listing().covers(&address.namespace);
+
+        // The namespaces in a fixed list of functions are only parts of their names.
+        let is_scoped = connection.gateway().tenancy.has_several_namespaces();
+        let candidates = || {
+            view.iter()
+                .filter(|function| !is_scoped || function.id.namespace == address.namespace)
+        };
+
+        let mut authorized: Vec<_> = candidates()
             .filter_map(|function| AuthorizedCall::event(function, caller, event, path))
             .collect();
         authorized
@@ -114,18 +123,18 @@ impl Subscribers {
 
         let external: Vec<_> = targets
             .iter()
-            .filter(|target| target.event == event)
+            .filter(|target| target.event == event && *target.namespace == *address.namespace)
             .filter_map(|target| target.authorize(caller))
             .collect();
 
         if functions.is_empty() && stored.is_empty() && external.is_empty() {
-            if may_lack_subscribers(view.listing()) {
+            if !is_complete {
                 return Err(Rejection::NotListed);
             }
 
             // An operator may publish to every subscriber, so asking in that name finds the
             // functions that have denied this caller.
-            for function in view.iter() {
+            for function in candidates() {
                 if AuthorizedCall::event(function, &Caller::Operator, event, path).is_some() {
                     connection.record_denial(caller, function);
                 }
@@ -136,7 +145,7 @@ impl Subscribers {
             functions,
             stored,
             external,
-            is_complete: *view.listing() == Listing::COMPLETE,
+            is_complete,
         })
     }
 
@@ -161,13 +170,5 @@ impl Subscribers {
             .map(|subscriber| subscriber.function().endpoints.len().max(1))
             .sum();
         replicas + self.external.len()
-    }
-}
-
-/// Returns whether a namespace that is served, or is about to be, may have unknown functions.
-fn may_lack_subscribers(listing: &Listing) -> bool {
-    match listing {
-        Listing::Nothing => true,
-        Listing::AllExcept(unlisted) => unlisted.values().any(|state| *state != ListState::Denied),
     }
 }

@@ -474,7 +474,14 @@ fn authorize_options(
         let view = gateway.registry.view();
         let receiver = policy.authorize(&url, |name| {
             let is_by_host = false;
-            route::find_function(&view, name, is_by_host).cloned()
+            let receiver = route::find_function(&view, name, is_by_host)?;
+
+            // A callback has no connection on which NetworkPolicies could be evaluated.
+            let is_foreign = receiver.id.namespace != function.id.namespace;
+            if is_foreign && gateway.tenancy.applies_policies(receiver) {
+                return None;
+            }
+            Some(Arc::clone(receiver))
         })?;
         options.context = context_headers(call.headers);
         options

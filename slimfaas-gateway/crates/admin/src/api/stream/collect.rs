@@ -16,6 +16,7 @@ use slimfaas_model::problem::Problem;
 use slimfaas_orchestrator::Orchestrator;
 use slimfaas_orchestrator::seen_runs::SeenRuns;
 use slimfaas_platform::clock::{self, Instant};
+use slimfaas_proxy::Tenancy;
 use slimfaas_registry::Registry;
 use slimfaas_registry::view::{Function, View};
 use slimfaas_scaler::dependency_problems;
@@ -65,6 +66,8 @@ pub struct StatusSources {
     pub volume_bytes: Option<u64>,
     /// True if there is a dashboard.
     pub has_pages: bool,
+    /// The boundaries between namespaces, for viewers without a token.
+    pub tenancy: Arc<Tenancy>,
 }
 
 pub(super) struct StatusCollector {
@@ -147,6 +150,7 @@ impl StatusCollector {
             jobs: Arc::clone(&self.jobs.value),
             summary,
             has_pages: self.sources.has_pages,
+            tenancy: Arc::clone(&self.sources.tenancy),
         }
     }
 
@@ -177,7 +181,7 @@ impl StatusCollector {
         let Some(view) = jobs.store.try_read(Store::jobs) else {
             return;
         };
-        let statuses = job_views::status(jobs, &view, &Audience::Unrestricted);
+        let statuses = job_views::status(jobs, &view, &Audience::Operator);
         self.jobs.set(statuses.into(), now);
         self.jobs_version = version;
         self.jobs_runs = runs;

@@ -9,10 +9,12 @@ use slimfaas_api::stream::{
     CallEdge, ChangesEvent, FunctionOverview, GatewayNode, GatewayOverview, GatewayPhase,
     PodOverview, QueueLength, QueueOverview, RemovedKeys, StateEvent, StatusSummary,
 };
+use slimfaas_model::access::caller::Caller;
 use slimfaas_model::access::visibility::Visibility;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::problem::Problem;
 use slimfaas_model::resources::Resources;
+use slimfaas_proxy::Tenancy;
 use slimfaas_registry::pod::Pod;
 use slimfaas_registry::start::StartReceipt;
 use slimfaas_registry::view::Function;
@@ -38,6 +40,7 @@ pub(super) struct StatusReading {
     pub(super) summary: StatusSummary,
     /// True if there is a dashboard.
     pub(super) has_pages: bool,
+    pub(super) tenancy: Arc<Tenancy>,
 }
 
 impl StatusReading {
@@ -58,13 +61,18 @@ impl StatusReading {
         }
     }
 
-    /// Returns the part of the state that needs no token.
+    /// Returns the part of the state that needs no token. Its viewers share it, so all of them count
+    /// as external.
     pub(super) fn public_state(&self) -> StateEvent {
         let functions = self
             .functions
             .iter()
             .filter(|row| row.function.spec.has_routes)
             .filter(|row| row.function.spec.default_visibility == Visibility::Public)
+            .filter(|row| {
+                self.tenancy
+                    .lists(&Caller::Outside, &row.function.id.namespace)
+            })
             .map(FunctionRow::public_overview)
             .collect();
         StateEvent {

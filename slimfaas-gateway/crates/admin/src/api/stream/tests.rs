@@ -191,6 +191,7 @@ fn reading() -> StatusReading {
         jobs: Arc::from([]),
         summary,
         has_pages: true,
+        tenancy: Arc::default(),
     }
 }
 
@@ -280,6 +281,7 @@ impl Scene {
             browser_port: None,
             volume_bytes: None,
             has_pages: true,
+            tenancy: Arc::default(),
         };
 
         let options = DashboardOptions {

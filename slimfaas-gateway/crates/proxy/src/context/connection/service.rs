@@ -82,11 +82,11 @@ impl Connection {
 
     /// Applies NetworkPolicies, after a short wait for the identity of a new pod. Returns the
     /// function, or `None` if the connection must be closed.
-    pub(crate) async fn admit_to_service(&self, service: &ServiceClient) -> Option<Arc<Function>> {
+    pub(crate) async fn admit_to_service(&self) -> Option<Arc<Function>> {
         let deadline = clock::now() + IDENTIFY_TIMEOUT;
         loop {
             let function = self.service_function()?;
-            let verdict = self.check_policies(service, &function);
+            let verdict = self.check_policies(&function);
             let needs_identity = verdict.is_provisional || self.may_be_new_member(&function);
 
             if needs_identity && clock::now() < deadline {
@@ -100,19 +100,37 @@ impl Connection {
         }
     }
 
-    fn check_policies(&self, service: &ServiceClient, function: &Function) -> PolicyVerdict {
-        let pod_port = service.authorization.target().pod_port;
-        // A Service without a selector is a further route of a function that has routes.
+    /// Returns whether NetworkPolicies let the peer call a function on the gateway's routes. The
+    /// ports of Services and of the dashboard have admitted their clients already.
+    #[inline]
+    pub(crate) fn passes_policies(&self, function: &Function) -> bool {
+        !function.workload.has_network_policies
+            || self.service.is_some()
+            || self.guard().is_some()
+            || self.check_policies(function).is_allowed
+    }
+
+    fn check_policies(&self, function: &Function) -> PolicyVerdict {
+        let service = self.service.as_deref();
+        let pod_port = service.and_then(|service| service.authorization.target().pod_port);
+
+        // A Service without a selector is a further route of a function that has routes. Within a
+        // namespace, only visibility decides on routes.
         if pod_port.is_none() && function.spec.has_routes {
-            return PolicyVerdict::ALLOW;
+            let crosses_boundary = self.gateway().tenancy.applies_policies(function)
+                && self.pod_namespace().as_ref() != Some(&function.id.namespace);
+            if !crosses_boundary {
+                return PolicyVerdict::ALLOW;
+            }
         }
+
         let Some(port) = pod_port.or(function.plan.port) else {
             return PolicyVerdict::DENY;
         };
 
         self.gateway().callers.check_policies(PolicyQuery {
             address: self.peer.ip(),
-            identity: service.identity.as_ref(),
+            identity: service.and_then(|service| service.identity.as_ref()),
             function: &function.id,
             port,
         })

@@ -126,7 +126,7 @@ fn gateway(registry: &Arc<Registry>) -> Gateway {
         h2_windows: Arc::new(Semaphore::new(0)),
         trusted_proxies: Vec::new(),
         proxy_warnings: ProxyWarnings::new(Arc::new(Inert)),
-        hides_private: false,
+        tenancy: Arc::default(),
         waiting_page: None,
         stats: TrafficStats::register(&Instruments::default(), registry),
         tracer: None,

@@ -51,6 +51,7 @@ mod loopback {
     mod status_stream;
     mod streaming;
     mod telemetry;
+    mod tenants;
     mod upgrades;
     mod visibility;
     mod why;

@@ -303,6 +303,7 @@ fn start_without_declared_proxies(fast_path: bool) -> Result<Installation> {
         .set("KUBECONFIG", dir.path().join("kubeconfig").display())
         .set("SlimFaas__Namespace", "demo")
         .set("SlimFaas__NamespaceLabel", "served=yes")
+        .set("SlimFaas__ProxyNamespaces", "edge")
         .set("SlimFaas__Peer__Port", reserve_ports(1)?)
         .set(
             "SlimFaas__Store__Directory",

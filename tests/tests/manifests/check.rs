@@ -104,7 +104,8 @@ fn warns_if_the_clients_of_an_ingress_count_as_one() -> Result<()> {
         (&[UNDECLARED], "default", false, false),
         (&[UNDECLARED], "default", true, true),
         (&[UNDECLARED], "edge", false, true),
-        (&[UNDECLARED, LABEL], "edge", false, false),
+        (&[UNDECLARED, LABEL], "edge", false, true),
+        (&[UNDECLARED, LABEL], "kube-system", false, false),
     ] {
         let mut controller = workload("traefik", "traefik", &json!({}));
         controller["metadata"]["namespace"] = json!(namespace);

@@ -645,7 +645,9 @@ impl BodyBuffers {
 
 /// Creates the budget of `connections`, and the limits that depend on it.
 fn admission(config: &Config, connections: u64, instruments: &Instruments) -> (Admission, Limits) {
-    let admission = Admission::new(connections);
+    let has_several_namespaces =
+        config.namespace_label.is_some() || !config.other_namespaces.is_empty();
+    let admission = Admission::new(connections, has_several_namespaces);
     let for_metrics = admission.clone();
     instruments.budget("connections", move || for_metrics.state());
     let for_metrics = admission.clone();

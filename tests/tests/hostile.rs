@@ -12,6 +12,7 @@ mod hostile {
     mod fragments;
     mod gateways;
     mod jobs;
+    mod namespace_shares;
     mod neighbours;
     mod paths;
     mod protocol;

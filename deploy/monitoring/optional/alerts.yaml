@@ -83,6 +83,16 @@ spec:
             runbook: >-
               The function has `WhenFull: DropOldest`, and a client has filled its share. `slimfaas queue clients` names it.
               Correct the function or that caller; see docs/operations/fair-shares.md.
+        - alert: SlimFaasNamespaceFillsStore
+          expr: max by (namespace) (slimfaas_namespace_queue_share_ratio) > 0.5
+          for: 5m
+          labels: {severity: warning}
+          annotations:
+            summary: >-
+              The namespace {{ $labels.namespace }} uses {{ $value | humanizePercentage }} of its share of the store.
+            runbook: >-
+              Its calls get 429 at the limit. Drain or purge its queues, or enlarge the volume; see
+              docs/operations/fair-shares.md.
         - alert: SlimFaasClientFillsQueue
           expr: max by (namespace, function) (slimfaas_function_largest_client_ratio) > 0.5
           for: 5m

@@ -60,6 +60,10 @@ tests:
       - {series: 'slimfaas_async_dead_letters_evicted_total{namespace="well", function="old"}', values: 7x21}
       - {series: 'slimfaas_async_dead_letters_evicted_total{namespace="well", function="scrape-failed"}', values: 7x4 stale 7x15}
 
+      # SlimFaasNamespaceFillsStore: lasting; a short burst.
+      - {series: 'slimfaas_namespace_queue_share_ratio{namespace="ill"}', values: 0.9x21}
+      - {series: 'slimfaas_namespace_queue_share_ratio{namespace="well"}', values: 0x17 0.9x4}
+
       # SlimFaasClientFillsQueue: lasting; a short burst.
       - {series: 'slimfaas_function_largest_client_ratio{namespace="ill", function="flooded"}', values: 0.9x21}
       - {series: 'slimfaas_function_largest_client_ratio{namespace="well", function="busy"}', values: 0x17 0.9x4}
@@ -255,6 +259,7 @@ tests:
           - {value: 1, labels: '{alertname="SlimFaasRetriesPostponed", namespace="ill", function="down"}'}
           - {value: 1, labels: '{alertname="SlimFaasResultsUnread", namespace="ill", function="unread"}'}
           - {value: 1, labels: '{alertname="SlimFaasDeadLettersEvicted", namespace="ill", function="new"}'}
+          - {value: 1, labels: '{alertname="SlimFaasNamespaceFillsStore", namespace="ill"}'}
           - {value: 1, labels: '{alertname="SlimFaasClientFillsQueue", namespace="ill", function="flooded"}'}
           - {value: 1, labels: '{alertname="SlimFaasResultsEvicted", namespace="ill", function="new"}'}
           - {value: 1, labels: '{alertname="SlimFaasResultsEvicted", namespace="ill", function="flooded"}'}

@@ -22,6 +22,7 @@ use slimfaas_ebpf::contract::NameDigest;
 use slimfaas_model::access::caller::Caller;
 use slimfaas_model::failure::StartFailure;
 use slimfaas_model::function::FunctionId;
+use slimfaas_model::net::client::Tenant;
 use slimfaas_model::spec::Dependency;
 use slimfaas_orchestrator::logs::{LogError, LogStream, ReplicaLog};
 use slimfaas_orchestrator::{
@@ -206,6 +207,10 @@ impl CallerIndex for KubeOrchestrator {
             trust: pod.trust,
             is_ingress: pod.is_ingress,
         })
+    }
+
+    fn tenant_at(&self, address: IpAddr) -> Option<Tenant> {
+        Some(Tenant::of(&self.index().pods.at(address)?.namespace))
     }
 
     fn leads_to_private_function(&self, address: IpAddr) -> bool {

@@ -56,6 +56,11 @@ impl Share {
         Self::new(self.limit.min(limit), self.used)
     }
 
+    /// Returns the amount that may be in use.
+    pub fn limit(self) -> u64 {
+        self.limit
+    }
+
     /// Returns the amount in use.
     pub fn used(self) -> u64 {
         self.used

@@ -1,19 +1,19 @@
 //! Budgets for resources that clients can exhaust: connections, buffered bytes, files.
 //!
-//! Each grant is accounted to a client and a function. When a budget is exhausted, grants of the
-//! client that holds most are revoked for clients that hold less. Within one client, such as an
-//! ingress, this applies to functions.
+//! Each grant is accounted to a namespace, a client and a function. When a budget is exhausted,
+//! grants of the namespace that holds most are revoked for namespaces that hold less. Within one
+//! namespace this applies to clients, and within one client, such as an ingress, to functions.
 
 mod accounts;
 pub mod body;
 
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use slimfaas_model::net::client::account_of;
+use slimfaas_model::net::client::Payer;
+use slimfaas_model::share::{Headroom, Share};
 use slimfaas_model::stats::BudgetState;
 use slimfaas_platform::clock;
 use tokio::sync::Notify;
@@ -67,7 +67,7 @@ impl<F: Clone + Ord, H: Holding> Budget<F, H> {
     /// Fails if the amount does not fit and no grant can be revoked for it.
     pub fn take(
         self: &Arc<Self>,
-        client: IpAddr,
+        client: Payer,
         function: F,
         amount: u64,
         holding: Arc<H>,
@@ -79,7 +79,7 @@ impl<F: Clone + Ord, H: Holding> Budget<F, H> {
     /// Grants `amount` like `take`, but waits up to `timeout` for other grants to be released.
     pub(crate) async fn take_within(
         self: &Arc<Self>,
-        client: IpAddr,
+        client: Payer,
         function: F,
         amount: u64,
         holding: Arc<H>,
@@ -93,13 +93,11 @@ impl<F: Clone + Ord, H: Holding> Budget<F, H> {
 
     fn try_take(
         self: &Arc<Self>,
-        client: IpAddr,
+        client: Payer,
         function: &F,
         amount: u64,
         holding: &Arc<H>,
     ) -> Result<Grant<F, H>, Exhausted> {
-        let client = account_of(client);
-
         let mut accounts = self.accounts.lock();
         self.make_room(&mut accounts, client, function, amount)?;
         let key = accounts.open(client, function, Arc::clone(holding));
@@ -165,15 +163,21 @@ impl<F: Clone + Ord, H: Holding> Budget<F, H> {
         }
     }
 
-    /// The amount that a client holds.
-    pub(crate) fn held_by(&self, client: IpAddr) -> u64 {
-        self.accounts.lock().held_by(account_of(client))
+    /// Returns whether a client or its namespace holds more than its share. That is the limit for
+    /// grants that cannot be revoked.
+    pub(crate) fn exceeds_share(&self, client: Payer) -> bool {
+        let accounts = self.accounts.lock();
+        let all = Share::new(self.limit(), accounts.used());
+        let of_tenant = all.of(accounts.tenants.held(&client.tenant));
+        let of_client = all.leaving(Headroom::Half, accounts.held_by(client));
+        of_tenant.is_exceeded() || of_client.is_exceeded()
     }
 
-    /// Returns whether a client holds more than half as much as the one that holds most.
-    pub(crate) fn is_among_largest(&self, client: IpAddr) -> bool {
-        let most = self.accounts.lock().most_held();
-        self.held_by(client) > most / 2
+    /// Returns whether a client holds more than half as much as the largest of its namespace.
+    pub(crate) fn is_among_largest(&self, client: Payer) -> bool {
+        let accounts = self.accounts.lock();
+        let largest = accounts.largest_clients(client.tenant).next();
+        largest.is_some_and(|(most, _)| accounts.held_by(client) > most / 2)
     }
 
     pub(crate) fn count_refusal(&self) {
@@ -204,7 +208,7 @@ impl<F: Clone + Ord, H: Holding> Budget<F, H> {
     fn make_room(
         &self,
         accounts: &mut Accounts<F, H>,
-        client: IpAddr,
+        client: Payer,
         function: &F,
         amount: u64,
     ) -> Result<(), Exhausted> {
@@ -288,8 +292,8 @@ impl<F: Clone + Ord, H: Holding> Grant<F, H> {
         Ok(())
     }
 
-    /// The account: an IPv4 address or an IPv6 network.
-    pub fn client(&self) -> IpAddr {
+    /// Returns the namespace and the address that are charged.
+    pub fn client(&self) -> Payer {
         self.key.client
     }
 
@@ -371,6 +375,7 @@ mod tests {
     use std::net::Ipv4Addr;
 
     use proptest::prelude::*;
+    use slimfaas_model::net::client::Tenant;
 
     use super::*;
 
@@ -384,7 +389,7 @@ mod tests {
         amount: u64,
     ) -> Result<Held, Exhausted> {
         budget.take(
-            Ipv4Addr::new(10, 0, 0, client).into(),
+            Payer::new(None, Ipv4Addr::new(10, 0, 0, client).into()),
             function,
             amount,
             Arc::default(),
@@ -458,6 +463,22 @@ mod tests {
     }
 
     #[test]
+    fn many_small_clients_of_one_namespace_give_way_to_a_large_one_of_another() {
+        let budget = Buffers::new(20);
+        let take = |namespace, host| {
+            let pod = Payer::new(Some(Tenant::of(namespace)), [10, 0, 0, host].into());
+            budget.take(pod, "f", 1, Arc::default()).ok()
+        };
+        let _flood: Vec<_> = (0..20).map(|host| take("blog", host)).collect();
+
+        let honest: Vec<_> = (0..20).filter_map(|_| take("shop", 100)).collect();
+
+        assert_eq!(honest.len(), 10);
+        assert!(take("blog", 21).is_none());
+        assert!(honest.iter().all(|grant| !grant.holding().is_revoked()));
+    }
+
+    #[test]
     fn rejects_growth_of_the_client_with_most() {
         let budget = Buffers::new(10);
         let mut heavy = take(&budget, 1, "f", 5).unwrap();
@@ -520,7 +541,12 @@ mod tests {
             priority,
             revocation: Revocation::default(),
         });
-        budget.take(Ipv4Addr::new(10, 0, 0, client).into(), (), 1, holding)
+        budget.take(
+            Payer::new(None, Ipv4Addr::new(10, 0, 0, client).into()),
+            (),
+            1,
+            holding,
+        )
     }
 
     fn connect_many(budget: &Connections, client: u8, priority: Priority, count: u8) -> Vec<Open> {
@@ -582,7 +608,7 @@ mod tests {
         let budget = Budget::<(), Pinned>::new(4);
         let from = |client, amount| {
             budget.take(
-                Ipv4Addr::new(10, 0, 0, client).into(),
+                Payer::new(None, Ipv4Addr::new(10, 0, 0, client).into()),
                 (),
                 amount,
                 Arc::new(Pinned),
@@ -612,7 +638,7 @@ mod tests {
         let timeout = Duration::from_secs(2);
         let take_within = |amount| {
             budget.take_within(
-                Ipv4Addr::new(10, 0, 0, 1).into(),
+                Payer::new(None, Ipv4Addr::new(10, 0, 0, 1).into()),
                 "f",
                 amount,
                 Arc::default(),
@@ -642,7 +668,12 @@ mod tests {
     fn one_ipv6_network_is_one_client() {
         let budget = Buffers::new(10);
         let from = |address: &str, amount| {
-            budget.take(address.parse().unwrap(), "f", amount, Arc::default())
+            budget.take(
+                Payer::new(None, address.parse().unwrap()),
+                "f",
+                amount,
+                Arc::default(),
+            )
         };
         let held = [
             from("2001:db8::1", 5).unwrap(),

@@ -2,7 +2,6 @@
 //! none of them, and passes on every request that is not for a function.
 
 use std::cell::Cell;
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -11,6 +10,7 @@ use http::uri::PathAndQuery;
 use http::{Response, request};
 use slimfaas_model::access::caller::Caller;
 use slimfaas_model::function::FunctionId;
+use slimfaas_model::net::client::Payer;
 use slimfaas_telemetry::trace::TraceContext;
 
 use crate::authorize::call::RequestSender;
@@ -89,13 +89,12 @@ impl ApiRequest<'_> {
         self.admit_to(Destination::GatewayApi)
     }
 
-    /// Moves the request into the share of the long polls for a function, which is given by its
-    /// number in the store.
+    /// Moves the request into the share of the long polls for a function.
     ///
     /// # Errors
     ///
     /// Fails if the request must not wait, since that share or the client's is exhausted.
-    pub fn admit_long_poll(&self, function: u64) -> Result<(), Rejection> {
+    pub fn admit_long_poll(&self, function: FunctionId) -> Result<(), Rejection> {
         self.admit_to(Destination::LongPoll(function))
     }
 
@@ -103,14 +102,16 @@ impl ApiRequest<'_> {
         // The request must not compete with itself.
         drop(self.share.take());
 
-        let share = self.connection.admit_to(|| destination, || self.client())?;
+        let client = || self.connection.client(&self.head.headers);
+        let share = self.connection.admit_to(|| destination, client)?;
         self.share.set(share);
         Ok(())
     }
 
-    /// Returns the address that the request's resources are accounted to. It gives no permissions.
-    pub fn client(&self) -> IpAddr {
-        self.connection.client(&self.head.headers)
+    /// Returns the sender that the request's resources are accounted to. It gives no permissions.
+    pub fn client(&self) -> Payer {
+        let address = self.connection.client(&self.head.headers);
+        self.connection.gateway().payer(address)
     }
 
     /// Returns whether proxies are declared. Otherwise [`Self::client`] may be any replica of an

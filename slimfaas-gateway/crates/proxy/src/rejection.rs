@@ -49,10 +49,14 @@ pub struct FullStore {
 pub enum StorePart {
     /// The caller's share of a function's queue.
     ClientShare,
-    /// A function's queue, or its share of the store.
+    /// A function's queue.
     Queue,
     /// The caller's share of all queues.
     ClientStoreShare,
+    /// The share of the function's namespace in the store.
+    NamespaceShare,
+    /// The share of the caller's namespace, which is not the function's.
+    ClientNamespaceShare,
 }
 
 /// A kind of data that clients hold in the store.
@@ -82,6 +86,8 @@ impl FullStore {
             StorePart::ClientShare => format!("this client's share of {queue}"),
             StorePart::Queue => queue,
             StorePart::ClientStoreShare => "this client's share of all queues".to_owned(),
+            StorePart::NamespaceShare => "the share of the function's namespace".to_owned(),
+            StorePart::ClientNamespaceShare => "the share of the caller's namespace".to_owned(),
         }
     }
 }
@@ -170,13 +176,13 @@ pub enum Rejection {
     /// The request body arrives below the minimum rate.
     #[error("the request's body arrives too slowly")]
     BodyTooSlow,
-    /// The limit of connections and requests is reached, and no other client holds more.
-    #[error("the gateway has reached its limit of connections and requests")]
-    TooManyConnections,
+    /// The limit of connections and requests is reached, or a share of it.
+    #[error("{0}: retry when some have ended")]
+    TooManyConnections(ConnectionLimit),
     /// An asynchronous call exceeds that limit. Unlike a 503, its 429 tells the caller that nothing
     /// was stored.
-    #[error("the gateway has reached its limit of connections and requests")]
-    TooManyAsyncConnections,
+    #[error("{0}: retry when some have ended")]
+    TooManyAsyncConnections(ConnectionLimit),
     /// Too many requests are waiting for the function.
     #[error("this function has reached its limit of {}", counted(*limit, "waiting request"))]
     TooManyWaiting {
@@ -217,6 +223,12 @@ pub enum Rejection {
     /// The store has no room for this client's call.
     #[error(transparent)]
     StoreFull(Box<FullStore>),
+    /// Other namespaces have left too little of the store. Their data is not described.
+    #[error(
+        "the store has too little room left for this call, although its namespace holds little: \
+         try again later, or ask an operator to enlarge the volume"
+    )]
+    StoreCrowded,
     /// The event or its name is invalid, for this reason.
     #[error("{0}")]
     InvalidEvent(Box<str>),
@@ -224,7 +236,7 @@ pub enum Rejection {
     #[error("{0}")]
     UnsupportedEventFormat(Box<str>),
     /// The memory for request bodies is in use, and no other client holds more.
-    #[error("the memory for request bodies is in use, and this client holds most of it")]
+    #[error("the memory for request bodies is in use, and this client or its namespace holds most")]
     BuffersFull,
     /// A limit of running event deliveries is reached.
     #[error("too many events are being delivered already: the limit is {limit}")]
@@ -267,6 +279,23 @@ pub enum Rejection {
     /// The function closed the connection or sent invalid HTTP instead of a response.
     #[error("the function closed the connection before its response")]
     ResponseFailed,
+}
+
+/// The part of the connection budget that is used up.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ConnectionLimit {
+    /// The whole budget, of which no other client holds more.
+    #[error("the gateway has reached its limit of connections and requests")]
+    Gateway,
+    /// The share of the calling pod's namespace, or else of the function's.
+    #[error("the requests in progress of this namespace fill its share of the connections")]
+    Namespace,
+    /// The share of a function, an event or the gateway's API.
+    #[error("the requests in progress on this route fill its share of the connections")]
+    Destination,
+    /// The share of a client behind a proxy.
+    #[error("the requests in progress of this client fill its share of the connections")]
+    Client,
 }
 
 /// The reason why an external caller may not make its call wait.
@@ -361,8 +390,8 @@ impl Rejection {
             Self::TargetTooLong => "target-too-long",
             Self::BodyTooLarge { .. } => "body-too-large",
             Self::BodyTooSlow => "body-too-slow",
-            Self::TooManyConnections => "too-many-connections",
-            Self::TooManyAsyncConnections => "too-many-connections",
+            Self::TooManyConnections(_) => "too-many-connections",
+            Self::TooManyAsyncConnections(_) => "too-many-connections",
             Self::TooManyWaiting { .. } => "too-many-waiting",
             Self::WakeTimeout { .. } => "wake-timeout",
             Self::StartFailed => "start-failed",
@@ -370,7 +399,7 @@ impl Rejection {
             Self::Paused => "paused",
             Self::ScheduledOff => "scheduled-off",
             Self::SlotTimeout { .. } => "slot-timeout",
-            Self::QueueFull { .. } | Self::StoreFull(_) => "queue-full",
+            Self::QueueFull { .. } | Self::StoreFull(_) | Self::StoreCrowded => "queue-full",
             Self::InvalidEvent(_) => "invalid-event",
             Self::UnsupportedEventFormat(_) => "unsupported-event-format",
             Self::BuffersFull => "buffers-full",
@@ -403,7 +432,7 @@ impl Rejection {
             Self::NoResult(_) => StatusCode::GONE,
             // SlimFaas (.NET) answers 503 whenever a request cannot reach its function, and clients
             // rely on it.
-            Self::TooManyConnections
+            Self::TooManyConnections(_)
             | Self::TooManyWaiting { .. }
             | Self::WakeTimeout { .. }
             | Self::StartFailed
@@ -423,9 +452,10 @@ impl Rejection {
             Self::TargetTooLong => StatusCode::URI_TOO_LONG,
             Self::BodyTooLarge { .. } => StatusCode::PAYLOAD_TOO_LARGE,
             Self::BodyTooSlow => StatusCode::REQUEST_TIMEOUT,
-            Self::TooManyAsyncConnections
+            Self::TooManyAsyncConnections(_)
             | Self::QueueFull { .. }
             | Self::StoreFull(_)
+            | Self::StoreCrowded
             | Self::EventsFull { .. }
             | Self::TooManyViewers { .. } => StatusCode::TOO_MANY_REQUESTS,
             Self::UnsupportedEventFormat(_) => StatusCode::UNSUPPORTED_MEDIA_TYPE,
@@ -451,8 +481,8 @@ impl Rejection {
             | Self::TargetTooLong
             | Self::BodyTooLarge { .. }
             | Self::BodyTooSlow
-            | Self::TooManyConnections
-            | Self::TooManyAsyncConnections
+            | Self::TooManyConnections(_)
+            | Self::TooManyAsyncConnections(_)
             | Self::InvalidEvent(_)
             | Self::UnsupportedEventFormat(_)
             | Self::Paused
@@ -464,6 +494,7 @@ impl Rejection {
             | Self::SlotTimeout { .. }
             | Self::QueueFull { .. }
             | Self::StoreFull(_)
+            | Self::StoreCrowded
             | Self::BuffersFull
             | Self::EventsFull { .. }
             | Self::StorageFull
@@ -502,9 +533,10 @@ impl Rejection {
             | Self::SlotTimeout { .. }
             | Self::QueueFull { .. }
             | Self::StoreFull(_)
+            | Self::StoreCrowded
             | Self::TooManyViewers { .. } => Some(BUSY_RETRY_SECS),
-            Self::TooManyConnections
-            | Self::TooManyAsyncConnections
+            Self::TooManyConnections(_)
+            | Self::TooManyAsyncConnections(_)
             | Self::BuffersFull
             | Self::EventsFull { .. }
             | Self::QueueUnavailable

@@ -24,7 +24,7 @@ use crate::forward::sync_call;
 use crate::gateway_api::{self, FunctionCors, GatewayApi};
 use crate::queued::completion::{self, Reporter};
 use crate::queued::enqueue::{self, Intake};
-use crate::rejection::Rejection;
+use crate::rejection::{ConnectionLimit, Rejection};
 use crate::response::body::Body;
 use crate::response::cors;
 use crate::response::outcome::RequestOutcome;
@@ -229,10 +229,10 @@ fn admit<'a>(
 /// have rejected `route` for that reason.
 fn overload_rejection(route: &Result<Route<'_>, Rejection>) -> Rejection {
     match route {
-        Ok(Route::Async(_)) | Err(Rejection::TooManyAsyncConnections) => {
-            Rejection::TooManyAsyncConnections
+        Ok(Route::Async(_)) | Err(Rejection::TooManyAsyncConnections(_)) => {
+            Rejection::TooManyAsyncConnections(ConnectionLimit::Gateway)
         }
-        _ => Rejection::TooManyConnections,
+        _ => Rejection::TooManyConnections(ConnectionLimit::Gateway),
     }
 }
 
@@ -397,7 +397,7 @@ impl<'a> GatewayCors<'a> {
         // rejection of its actual request. Only the connection budget applies to it.
         let is_over_budget = matches!(
             route,
-            Err(Rejection::TooManyConnections | Rejection::TooManyAsyncConnections)
+            Err(Rejection::TooManyConnections(_) | Rejection::TooManyAsyncConnections(_))
         );
         Self {
             allowed_origins,

@@ -8,6 +8,7 @@ use slimfaas_ebpf::contract::{IdentityEntry, NameDigest};
 use slimfaas_model::access::caller::Caller;
 use slimfaas_model::access::visibility::Trust;
 use slimfaas_model::function::FunctionId;
+use slimfaas_model::net::client::Tenant;
 
 /// The pod at the other end of a connection. Its namespace need not be served.
 #[derive(Clone, Debug)]
@@ -68,6 +69,11 @@ pub trait CallerIndex: Send + Sync + 'static {
 
     /// Returns the pod of any watched namespace that has this identity, or else this address.
     fn peer_pod(&self, _address: IpAddr, _identity: Option<NameDigest>) -> Option<PeerPod> {
+        None
+    }
+
+    /// Returns the namespace of the pod with this address, whether or not it is served.
+    fn tenant_at(&self, _address: IpAddr) -> Option<Tenant> {
         None
     }
 

@@ -31,7 +31,7 @@ use slimfaas_registry::view::Function;
 use tokio::task::JoinSet;
 
 use crate::leadership::Leadership;
-use crate::scraper::budget::{TriggerBudget, TriggerShare};
+use crate::scraper::budget::{TriggerBudget, TriggerMember, TriggerShare};
 use crate::scraper::fetch::{MetricsClient, MetricsFetchError, TIMEOUT};
 use crate::scraper::memory::{MetricsOrigin, TriggerError, TriggerMemory};
 use crate::scraper::reader::SampleReader;
@@ -160,7 +160,6 @@ impl Scraper {
             } else if !evaluators.functions.is_empty() {
                 scraper.stop_evaluators(&mut evaluators).await;
             }
-            scraper.budget.divide_among(evaluators.functions.len());
 
             tokio::select! {
                 biased; // a stream of changes must not delay the shutdown
@@ -187,9 +186,10 @@ impl Scraper {
             let id = &function.id;
             if function.plan.load.has_triggers && !evaluators.functions.contains(id) {
                 evaluators.functions.insert(id.clone());
+                let member = self.budget.join(&id.namespace);
                 evaluators
                     .tasks
-                    .spawn(Arc::clone(self).evaluate_function(id.clone()));
+                    .spawn(Arc::clone(self).evaluate_function(id.clone(), member));
             }
         }
     }
@@ -213,7 +213,11 @@ impl Scraper {
     }
 
     /// Evaluates one function's triggers periodically. Returns its id once it has no triggers.
-    async fn evaluate_function(self: Arc<Self>, id: FunctionId) -> FunctionId {
+    async fn evaluate_function(
+        self: Arc<Self>,
+        id: FunctionId,
+        member: TriggerMember,
+    ) -> FunctionId {
         let mut previous_state: Option<TriggerState> = None;
         while let Some(function) = self.function_with_triggers(&id)
             && let Some(scale) = &function.spec.scale
@@ -233,7 +237,8 @@ impl Scraper {
             let can_start_function = scale.from_zero && memory.lock().has_external_sources();
             if function.replicas_requested > 0 || can_start_function {
                 let next_round = clock::now() + self.interval(scale);
-                self.run_round(&function, scale, memory).await;
+                let share = self.budget.share(&member);
+                self.run_round(&function, scale, memory, share).await;
                 tokio::time::sleep_until(next_round).await;
             } else {
                 // There is nothing to scrape until the function wakes, so its result and its memory
@@ -265,8 +270,8 @@ impl Scraper {
         function: &Function,
         scale: &ScaleSpec,
         memory: &Mutex<TriggerMemory>,
+        share: TriggerShare<'_>,
     ) {
-        let share = self.budget.share();
         memory.lock().set_limit(share.sample_bytes);
         let targets = self.targets(function, scale, &mut memory.lock());
         self.scrape_all(targets, memory, share).await;
@@ -321,7 +326,7 @@ impl Scraper {
         &self,
         targets: Vec<ScrapeTarget<'_>>,
         memory: &Mutex<TriggerMemory>,
-        share: TriggerShare,
+        share: TriggerShare<'_>,
     ) {
         let concurrency = targets.len().clamp(1, share.requests);
         let batches = targets.len().div_ceil(concurrency).max(1);
@@ -332,7 +337,11 @@ impl Scraper {
             if running.len() == concurrency {
                 running.next().await;
             }
-            running.push(self.scrape(target, memory, share.sample_bytes / concurrency, timeout));
+            running.push(async move {
+                let _permit = share.namespace_requests.acquire().await;
+                let bytes_max = share.sample_bytes / concurrency;
+                self.scrape(target, memory, bytes_max, timeout).await;
+            });
         }
         while running.next().await.is_some() {}
     }

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use slimfaas_model::net::client::ClientId;
+use slimfaas_model::spec::WhenFull;
 use slimfaas_platform::metrics::{Instruments, KeyValue, Reader, Series, function_labels};
 
 use crate::bodies::Bodies;
 use crate::raft::Store;
-use crate::state::queue::admission;
 use crate::state::queue::call::Retained;
 use crate::state::queue::function::FunctionQueue;
 use crate::status::{MemberStatus, ProblemKind};
@@ -175,6 +176,11 @@ fn register_queues(instruments: &Instruments, store: &Store) {
             "Part of its share of the queue that the client with most data uses.",
             observe_largest_client,
         )
+        .gauge(
+            "slimfaas_namespace_queue_share_ratio",
+            "Part of its share of the store that a namespace uses; at 1, its calls get 429.",
+            observe_namespaces,
+        )
         .counter(
             "slimfaas_async_enqueued_total",
             "Requests enqueued.",
@@ -209,12 +215,26 @@ fn register_queues(instruments: &Instruments, store: &Store) {
 
 fn observe_largest_client(store: &Store, series: &Series<'_>) {
     let limits = store.quota();
-    let stored = store.stored();
     for queue in store.queues() {
         if queue.totals.enqueued > 0 || queue.retained.keys > 0 {
-            let ratio = admission::largest_share_used(&limits, stored, &queue);
+            let mut ratio: f64 = 0.0;
+            for (client, _) in queue.holders.iter() {
+                let usage = store.usage(&queue.id, *client);
+                let unevictable = usage.after_eviction(WhenFull::Reject);
+                ratio = ratio.max(unevictable.client_share_used(&limits));
+            }
             series.observe(&function_labels(&queue.id), ratio);
         }
+    }
+}
+
+fn observe_namespaces(store: &Store, series: &Series<'_>) {
+    let mut queues = store.queues();
+    queues.dedup_by(|one, other| one.id.namespace == other.id.namespace);
+    for queue in queues {
+        let usage = store.usage(&queue.id, ClientId::Gateway);
+        let ratio = usage.tenant_share_used(&store.quota());
+        series.observe(&[KeyValue::new("namespace", queue.id.namespace)], ratio);
     }
 }
 

@@ -301,7 +301,8 @@ async fn poll(
         let CallRecord::Queued(queued) = &record else {
             return Ok(record);
         };
-        if !may_wait(request, deadline) || request.admit_long_poll(queued.function).is_err() {
+        let function = store.function_of(queued.function).unwrap_or_default();
+        if !may_wait(request, deadline) || request.admit_long_poll(function).is_err() {
             return Ok(record);
         }
 

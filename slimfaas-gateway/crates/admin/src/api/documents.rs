@@ -9,7 +9,7 @@ use slimfaas_dispatch::queue::store_rejection;
 use slimfaas_model::access::caller::Access;
 use slimfaas_model::net::percent;
 use slimfaas_proxy::body::Body;
-use slimfaas_proxy::rejection::Rejection;
+use slimfaas_proxy::rejection::{ConnectionLimit, Rejection};
 use slimfaas_proxy::{ApiRequest, visibility};
 
 use super::access;
@@ -76,7 +76,7 @@ fn parse_names(list: &str) -> BTreeSet<&str> {
 fn documents_rejection(error: DocumentsError) -> Rejection {
     match error {
         DocumentsError::NoFunction => Rejection::NotFound,
-        DocumentsError::NoMemory => Rejection::TooManyConnections,
+        DocumentsError::NoMemory => Rejection::TooManyConnections(ConnectionLimit::Gateway),
         DocumentsError::Store(error) => store_rejection(error),
     }
 }

@@ -2,7 +2,6 @@
 
 mod request;
 
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -19,7 +18,7 @@ use slimfaas_model::access::visibility::Visibility;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::{RunId, ScheduleId};
 use slimfaas_model::job::{RunRequest, RunSpec, ScheduleRequest};
-use slimfaas_model::net::client::ClientId;
+use slimfaas_model::net::client::{ClientId, Payer};
 use slimfaas_model::net::percent;
 use slimfaas_model::queue::request::QueuedBody;
 use slimfaas_model::spec::{AsyncOptions, IdempotencyScope};
@@ -248,8 +247,8 @@ struct JobHandler<'a> {
     jobs: &'a Jobs,
     job: FunctionId,
     caller: Caller,
-    /// The address to which the request is accounted.
-    client: IpAddr,
+    /// The sender to which the request is accounted.
+    client: Payer,
     /// Proxies are declared, so `client` is the caller's own address.
     is_client_known: bool,
     /// The request has a token that allows it to use every job.
@@ -291,7 +290,7 @@ impl<'a> JobHandler<'a> {
     fn submitter(&self) -> Submitter {
         Submitter {
             requester: self.requester(),
-            client: ClientId::of(self.client),
+            client: self.client.client_in(&self.job.namespace),
         }
     }
 
@@ -301,7 +300,7 @@ impl<'a> JobHandler<'a> {
     /// delete, as in SlimFaas (.NET).
     fn may_delete(&self, owner: ClientId) -> bool {
         self.requester() == Requester::Inside
-            || owner == ClientId::of(self.client)
+            || owner == self.client.client_in(&self.job.namespace)
             || !self.is_client_known
     }
 
@@ -591,7 +590,8 @@ impl<'a> JobHandler<'a> {
         }
 
         let readers = &self.api.job_log_readers;
-        match readers.take(self.client, self.job.clone(), 1, Arc::default()) {
+        let payer = self.client.calling(&self.job.namespace);
+        match readers.take(payer, self.job.clone(), 1, Arc::default()) {
             Ok(grant) => Ok(Some(grant)),
             Err(_exhausted) => Err(Rejection::LogUnavailable),
         }

@@ -13,7 +13,6 @@ mod summary;
 mod traffic;
 
 use std::cell::OnceCell;
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,6 +22,7 @@ use http::{HeaderName, Response, header};
 use serde::Serialize;
 use slimfaas_config::DashboardOptions;
 use slimfaas_model::access::caller::Access;
+use slimfaas_model::net::client::Payer;
 use slimfaas_model::net::percent;
 use slimfaas_model::stats::BudgetState;
 use slimfaas_platform::clock::{self, Instant};
@@ -146,7 +146,7 @@ impl StatusStream {
     /// Admits a viewer, hands it to the worker, and returns the response that streams its events.
     pub(super) fn open(
         &self,
-        client: IpAddr,
+        client: Payer,
         access: Access,
         updates: UpdateMode,
     ) -> Result<Response<Body>, Rejection> {
@@ -174,7 +174,7 @@ impl StatusStream {
         Ok(response)
     }
 
-    fn admit(&self, client: IpAddr, access: Access) -> Result<ViewerGrant, Rejection> {
+    fn admit(&self, client: Payer, access: Access) -> Result<ViewerGrant, Rejection> {
         let budget = match access {
             Access::None => &self.anonymous,
             Access::Viewer | Access::Administrator => &self.authenticated,

@@ -12,6 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use slimfaas_model::function::FunctionId;
+use slimfaas_model::share::Tally;
 use slimfaas_model::stats::BudgetState;
 use slimfaas_platform::clock::{self, Instant};
 use slimfaas_platform::net::upstream::UpstreamConnector;
@@ -316,7 +317,7 @@ impl ApiDocuments {
         let replaced_bytes = previous.map_or(0, |previous| previous.len());
         if !self.has_room(text.len(), replaced_bytes).await? {
             self.remove_orphans().await?;
-            if !self.has_room(text.len(), replaced_bytes).await? {
+            while !self.has_room(text.len(), replaced_bytes).await? {
                 self.evict_larger(function, text.len()).await?;
             }
         }
@@ -354,22 +355,14 @@ impl ApiDocuments {
         self.store.catch_up(STORE_TIMEOUT).await
     }
 
-    /// Makes room for `bytes` of `function` by removing the largest other document. Fails unless
-    /// that one is larger.
+    /// Removes one document to make room for `bytes` of `function`; see [`choose_victim`].
     async fn evict_larger(&self, function: &FunctionId, bytes: usize) -> Result<(), CollectError> {
-        let function = function.clone();
-        let largest = self
-            .store
-            .read_async(move |store| largest_other_document(store, &function))
-            .await?;
-        let evicted = match largest {
-            Some((size, owner)) if size > bytes => owner,
-            _ => return Err(CollectError::Full),
-        };
+        let sizes = self.store.read_async(document_sizes).await?;
+        let evicted = choose_victim(sizes, function, bytes).ok_or(CollectError::Full)?;
 
         self.record_failure(evicted.clone(), &CollectError::Full);
         propose(&self.store, DocumentCommand::Remove { function: evicted }).await?;
-        Ok(())
+        Ok(self.store.catch_up(STORE_TIMEOUT).await?)
     }
 
     /// Removes the documents of deleted functions. Runs only when space is short, since a function
@@ -384,20 +377,32 @@ impl ApiDocuments {
     }
 }
 
-/// Returns the size in bytes and the owner of the largest document that is not `function`'s.
-fn largest_other_document(
-    store: &Store,
-    function: &FunctionId,
-) -> Result<Option<(usize, FunctionId)>, StoreError> {
-    let mut sizes = Vec::new();
+/// Returns the size of each stored document in bytes.
+fn document_sizes(store: &Store) -> Result<BTreeMap<FunctionId, usize>, StoreError> {
+    let mut sizes = BTreeMap::new();
     for owner in store.document_owners()? {
-        if owner != *function
-            && let Some(text) = store.document(&owner)?
-        {
-            sizes.push((text.len(), owner));
+        if let Some(text) = store.document(&owner)? {
+            sizes.insert(owner, text.len());
         }
     }
-    Ok(sizes.into_iter().max())
+    Ok(sizes)
+}
+
+/// Chooses the largest document of the largest namespace, unless that would be the `new` one.
+fn choose_victim(
+    mut sizes: BTreeMap<FunctionId, usize>,
+    new: &FunctionId,
+    bytes: usize,
+) -> Option<FunctionId> {
+    sizes.insert(new.clone(), bytes);
+    let mut namespaces = Tally::default();
+    for (owner, size) in &sizes {
+        namespaces.add(Arc::clone(&owner.namespace), *size);
+    }
+
+    let rank = |owner: &FunctionId| (namespaces.held(&owner.namespace), sizes[owner]);
+    let largest = sizes.keys().max_by_key(|owner| rank(owner))?;
+    (rank(largest) > rank(new)).then(|| largest.clone())
 }
 
 /// Fetches a document on another thread with its own runtime: this thread runs the scaler, and a
@@ -450,4 +455,20 @@ async fn propose(store: &Store, command: DocumentCommand) -> Result<Reply, Store
     store
         .propose(Command::Document(command), STORE_TIMEOUT)
         .await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn small_documents_of_one_namespace_never_evict_a_large_one_of_another() {
+        let blog = |number: u8| FunctionId::new("blog", &number.to_string());
+        let mut sizes: BTreeMap<_, _> = (0..9).map(|number| (blog(number), 10)).collect();
+        sizes.insert(FunctionId::new("shop", "orders"), 30);
+
+        assert_eq!(choose_victim(sizes.clone(), &blog(9), 10), None);
+        let cart = FunctionId::new("shop", "cart");
+        assert_eq!(choose_victim(sizes, &cart, 40), Some(blog(8)));
+    }
 }

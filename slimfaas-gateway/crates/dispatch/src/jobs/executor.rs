@@ -61,7 +61,7 @@ pub(super) async fn propose(jobs: &Jobs, command: Command) -> Result<(), RetryLa
             Ok(())
         }
         // Several schedules were due at once. The next pass warns of those that still have no room.
-        Reply::Refused(Limit::ClientShare) => {
+        Reply::Refused(Limit::ClientShare | Limit::NamespaceShare) => {
             tracing::debug!("client has too many queued runs; will retry its schedule");
             Err(RetryLater)
         }

@@ -1,15 +1,14 @@
 //! Accepts asynchronous requests and stores them through the replicated log.
 //!
-//! The rule of [`admission`] is applied here first, so that the clients that hold most of a queue
+//! The shares of the store are applied here first, so that the clients that hold most of a queue
 //! are rejected before their requests reach the log. Requests that are being proposed count as
 //! stored, since one that the state machine rejects has used the log all the same. Uploads may only
 //! use space that queued requests do not need.
 
 mod event;
 
-use std::collections::HashMap;
 use std::collections::hash_map::RandomState;
-use std::hash::{BuildHasher, Hash};
+use std::hash::BuildHasher;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -18,8 +17,9 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
-use slimfaas_model::net::client::{ClientId, fair_share};
+use slimfaas_model::net::client::{ClientId, Tenant};
 use slimfaas_model::queue::request::{BodyFile, PayloadHead, QueuedBody};
+use slimfaas_model::share::{self, Share, Tally};
 use slimfaas_model::spec::WhenFull;
 use slimfaas_model::stats::BudgetState;
 use slimfaas_platform::clock;
@@ -31,11 +31,9 @@ use slimfaas_proxy::queued::{
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_registry::view::Function;
 use slimfaas_store::bodies::{Bodies, StoredBody, Upload, UploadError};
-use slimfaas_store::state::queue::admission::{self, StoreUsage};
 use slimfaas_store::state::queue::call::{CallOptions, IdempotencyKey, ResultRetention};
 use slimfaas_store::state::queue::command::{Command, Enqueue, NewCall, QueueQuota, Reply};
 use slimfaas_store::state::queue::request::LogPosition;
-use slimfaas_store::state::queue::share;
 use slimfaas_store::{REQUEST_OVERHEAD_BYTES, Store, StoreError};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
@@ -110,31 +108,26 @@ impl<'a> Applicant<'a> {
 #[derive(Default)]
 struct ProposedBytes {
     total: u64,
-    by_function: HashMap<FunctionId, u64>,
-    by_client: HashMap<ClientId, u64>,
+    by_tenant: Tally<Tenant>,
+    by_function: Tally<FunctionId>,
+    by_client: Tally<ClientId>,
 }
 
 impl ProposedBytes {
     fn add(&mut self, function: &FunctionId, client: ClientId, bytes: u64) {
+        let tenant = client.tenant(&function.namespace);
         self.total += bytes;
-        *self.by_function.entry(function.clone()).or_default() += bytes;
-        *self.by_client.entry(client).or_default() += bytes;
+        self.by_tenant.add(tenant, bytes);
+        self.by_function.add(function.clone(), bytes);
+        self.by_client.add(client, bytes);
     }
 
     fn remove(&mut self, function: &FunctionId, client: ClientId, bytes: u64) {
+        let tenant = client.tenant(&function.namespace);
         self.total -= bytes;
-        subtract(&mut self.by_function, function, bytes);
-        subtract(&mut self.by_client, &client, bytes);
-    }
-}
-
-/// Reduces the amount of `key`, and removes the key at zero.
-fn subtract<K: Eq + Hash>(amounts: &mut HashMap<K, u64>, key: &K, bytes: u64) {
-    match amounts.get_mut(key) {
-        Some(amount) if *amount > bytes => *amount -= bytes,
-        _ => {
-            amounts.remove(key);
-        }
+        self.by_tenant.remove(&tenant, bytes);
+        self.by_function.remove(function, bytes);
+        self.by_client.remove(&client, bytes);
     }
 }
 
@@ -227,7 +220,8 @@ impl IntakeShared {
     fn copied_body_bytes_max(&self, head_bytes: u64, copies: u64) -> u64 {
         let quota = self.quota();
         let in_queue = share::largest_share(quota.function_bytes);
-        let in_store = share::largest_share(quota.total_bytes) / copies.max(1);
+        let of_tenant = share::largest_share(quota.total_bytes);
+        let in_store = share::largest_share(of_tenant) / copies.max(1);
 
         let overhead = head_bytes + REQUEST_OVERHEAD_BYTES;
         let room = in_queue.min(in_store).saturating_sub(overhead);
@@ -275,25 +269,22 @@ impl IntakeShared {
         } = applicant;
 
         // Proposals wait in memory, so a slow store must push back before they exhaust it.
-        let by_client = proposing.by_client.get(&client).copied().unwrap_or(0);
-        let free_memory_bytes = self.memory_bytes.saturating_sub(proposing.total);
-        if free_memory_bytes == 0 || by_client > fair_share(free_memory_bytes) {
+        let tenant = client.tenant(&function.namespace);
+        let by_tenant = proposing.by_tenant.held(&tenant);
+        let by_client = proposing.by_client.held(&client);
+        let memory = Share::new(self.memory_bytes, proposing.total);
+        if memory.of(by_tenant).of(by_client).free() == 0 {
             return Err(store_rejection(StoreError::Busy));
         }
 
-        let queue = self.store.queue(function).unwrap_or_default();
-        // Only the largest holders are known here. The state machine checks every client.
-        let holding = queue.holders.holding(client);
-        let stored = StoreUsage::new(self.store.stored(), Some(&queue), &holding);
-
-        let mut usage = stored.after_eviction(&holding, when_full);
-        let for_function = proposing.by_function.get(function).copied().unwrap_or(0);
+        let mut usage = self.store.usage(function, client).after_eviction(when_full);
+        let for_function = proposing.by_function.held(function);
         usage.store.bytes += proposing.total;
-        usage.queue.bytes += for_function;
-        usage.client.bytes += by_client.min(for_function);
+        usage.tenant.pending.bytes += by_tenant;
+        usage.queue.pending.bytes += for_function;
+        usage.client.pending.bytes += by_client.min(for_function);
 
-        let elsewhere = || self.store.held_elsewhere(client, function);
-        match admission::limit_reached(&self.quota(), usage, bytes, elsewhere) {
+        match usage.limit_reached(&self.quota(), bytes) {
             Some(limit) => Err(store_full(&self.store, function, client, limit)),
             None => Ok(()),
         }
@@ -390,7 +381,13 @@ impl IntakeShared {
         };
 
         let queue = &callback.queue;
-        self.check_room(Applicant { queue, ..applicant }, EMPTY_BODY_BYTES)
+        let client = applicant.client.passed_on(applicant.queue, queue);
+        let receiver = Applicant {
+            queue,
+            client,
+            ..applicant
+        };
+        self.check_room(receiver, EMPTY_BODY_BYTES)
     }
 
     /// Admits and stores a request, unless one with its idempotency key was stored before. `file`

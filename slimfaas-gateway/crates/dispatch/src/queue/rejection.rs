@@ -35,20 +35,27 @@ pub(super) fn store_full(
     client: ClientId,
     limit: Limit,
 ) -> Rejection {
-    let queue = store.queue(function).unwrap_or_default();
-    let own = queue.holders.holding(client);
+    let usage = store.usage(function, client);
+    let quota = store.quota();
+    let own = usage.client.total().bytes;
+    let everywhere = usage.client + usage.elsewhere;
+    let of_tenant = usage.tenant.total().bytes;
 
-    let (part, holding) = match limit {
-        Limit::ClientStoreShare => {
-            let queues = store.queues();
-            let holdings = queues.iter().map(|queue| queue.holders.holding(client));
-            let largest = holdings.max_by_key(|holding| holding.total().bytes);
-            (StorePart::ClientStoreShare, largest.unwrap_or_default())
+    // A share shrinks with the one that contains it, so the limit alone does not tell the cause.
+    let (part, holding) = if usage.is_queue_fuller_than_tenant(&quota) {
+        if own > usage.queue.total().bytes / 2 || (limit == Limit::ClientShare && own > 0) {
+            (StorePart::ClientShare, usage.client)
+        } else {
+            (StorePart::Queue, usage.queue)
         }
-        // Whichever limit it has met, the client that holds most of a queue can free it.
-        _ if own.total().bytes > queue.held.total().bytes / 2 => (StorePart::ClientShare, own),
-        Limit::ClientShare if own != QueueHolding::default() => (StorePart::ClientShare, own),
-        _ => (StorePart::Queue, queue.held),
+    } else if of_tenant < usage.store.bytes / 2 && usage.tenant_share_used(&quota) < 0.5 {
+        return Rejection::StoreCrowded;
+    } else if matches!(client, ClientId::Tenant(_)) {
+        (StorePart::ClientNamespaceShare, usage.tenant)
+    } else if everywhere.total().bytes > of_tenant / 2 {
+        (StorePart::ClientStoreShare, everywhere)
+    } else {
+        (StorePart::NamespaceShare, usage.tenant)
     };
 
     Rejection::StoreFull(Box::new(FullStore {

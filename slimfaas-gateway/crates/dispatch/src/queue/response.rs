@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use slimfaas_model::id::RequestId;
-use slimfaas_model::net::client::ClientId;
+use slimfaas_model::net::client::{ClientId, Payer};
 use slimfaas_proxy::budget::body::{BodyMemory, Buffer, Purpose};
 use slimfaas_proxy::queued::ResponsePart;
 use slimfaas_store::Store;
@@ -101,15 +101,15 @@ impl Recorder {
     }
 
     async fn reserve_memory(&self, assignment: &Assignment) -> Result<Buffer, DropReason> {
-        // A response is accounted to the client that has asked for it.
-        let client = match assignment.client {
+        // The function decides how long its response takes, so its namespace is charged.
+        let address = match assignment.client {
             ClientId::Address(address) => address,
-            ClientId::Gateway => Ipv4Addr::UNSPECIFIED.into(),
+            ClientId::Gateway | ClientId::Tenant(_) => Ipv4Addr::UNSPECIFIED.into(),
         };
         let purpose = Purpose::Call(assignment.function.clone());
         let mut buffer = self
             .memory
-            .buffer(client, purpose)
+            .buffer(Payer::new(None, address), purpose)
             .await
             .map_err(not_stored)?;
 

@@ -7,6 +7,7 @@ use slimfaas_kube_objects::services::slice::ServiceSlice;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::hash::stable_hash;
 use slimfaas_model::service::ServiceTarget;
+use slimfaas_model::share::{Headroom, Share};
 
 use super::decide::SwitchedFunction;
 
@@ -70,16 +71,16 @@ impl PortPool<'_> {
         taken.retain(|port, _| self.range.contains(port));
 
         let total = self.range.len();
-        let mut available = total - taken.len();
+        let mut share = Share::new(total as u64, taken.len() as u64);
         if self.has_several_namespaces {
             // A namespace never takes more than it leaves free for others.
             let owners = taken.values();
             let used = owners
                 .filter(|owner| owner.namespace == id.namespace)
                 .count();
-            available = available.saturating_sub(used).div_ceil(2);
+            share = share.leaving(Headroom::Half, used as u64);
         }
-        if count > available {
+        if !share.admits(count as u64) {
             return Vec::new();
         }
 

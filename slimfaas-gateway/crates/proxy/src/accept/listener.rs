@@ -166,7 +166,8 @@ fn admit(
 ) -> Option<Rc<Connection>> {
     let activity = ConnectionActivity::accepted(Tick::of(clock::now()));
     let admission = &core.gateway.admission;
-    let grant = admission.connection(peer.ip(), &activity).ok()?;
+    let payer = core.gateway.payer(peer.ip());
+    let grant = admission.connection(payer, &activity).ok()?;
     let mut connection = Connection::new(core, stream, peer, local, drain.clone(), activity, grant);
 
     if let Some(target) = service {

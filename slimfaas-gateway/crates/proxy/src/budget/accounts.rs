@@ -1,9 +1,12 @@
-//! The grants of one budget by client and function, and the choice of the one to revoke.
+//! The grants of one budget by namespace, client and function, and the choice of the one to revoke.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::ops::Bound;
 use std::sync::Arc;
+
+use slimfaas_model::net::client::{Payer, Tenant};
+use slimfaas_model::share::Tally;
 
 /// Grants of one function that are compared to find one to revoke. Bounds the work if an attacker
 /// holds thousands.
@@ -42,16 +45,17 @@ impl Priority {
 
 /// The position of a grant in the accounts.
 pub(super) struct GrantKey<F> {
-    pub(super) client: IpAddr,
+    pub(super) client: Payer,
     pub(super) function: F,
     id: u64,
 }
 
 pub(super) struct Accounts<F, H> {
     used: u64,
-    clients: BTreeMap<IpAddr, ClientAccount<F, H>>,
-    /// Clients in order of what they hold.
-    by_held: BTreeSet<(u64, IpAddr)>,
+    pub(super) tenants: Tally<Option<Tenant>>,
+    clients: BTreeMap<Payer, ClientAccount<F, H>>,
+    /// The clients of each namespace in order of what they hold.
+    by_held: BTreeSet<(Option<Tenant>, u64, IpAddr)>,
     /// The id of the next grant.
     next: u64,
 }
@@ -105,6 +109,7 @@ impl<F: Clone + Ord, H: Holding> Accounts<F, H> {
     pub(super) fn new() -> Self {
         Self {
             used: 0,
+            tenants: Tally::default(),
             clients: BTreeMap::new(),
             by_held: BTreeSet::new(),
             next: 0,
@@ -115,17 +120,23 @@ impl<F: Clone + Ord, H: Holding> Accounts<F, H> {
         self.used
     }
 
-    pub(super) fn held_by(&self, client: IpAddr) -> u64 {
+    pub(super) fn held_by(&self, client: Payer) -> u64 {
         self.clients.get(&client).map_or(0, |client| client.held)
     }
 
-    /// Returns the amount of the client that holds most.
-    pub(super) fn most_held(&self) -> u64 {
-        self.by_held.last().map_or(0, |(held, _)| *held)
+    /// Returns the clients of a namespace with their amounts, the largest first.
+    pub(super) fn largest_clients(
+        &self,
+        tenant: Option<Tenant>,
+    ) -> impl Iterator<Item = (u64, Payer)> {
+        let lowest = IpAddr::from([0; 4]);
+        let range = (tenant, 0, lowest)..(tenant, u64::MAX, lowest);
+        let clients = self.by_held.range(range).rev();
+        clients.map(|&(tenant, held, address)| (held, Payer { tenant, address }))
     }
 
     /// Creates an empty grant.
-    pub(super) fn open(&mut self, client: IpAddr, function: &F, holding: Arc<H>) -> GrantKey<F> {
+    pub(super) fn open(&mut self, client: Payer, function: &F, holding: Arc<H>) -> GrantKey<F> {
         let id = self.next;
         self.next += 1;
 
@@ -153,7 +164,7 @@ impl<F: Clone + Ord, H: Holding> Accounts<F, H> {
             .is_some_and(|function| function.grants.contains_key(&key.id))
     }
 
-    fn function(&self, client: IpAddr, function: &F) -> Option<&FunctionAccount<H>> {
+    fn function(&self, client: Payer, function: &F) -> Option<&FunctionAccount<H>> {
         self.clients.get(&client)?.functions.get(function)
     }
 
@@ -169,12 +180,14 @@ impl<F: Clone + Ord, H: Holding> Accounts<F, H> {
             return;
         };
 
-        self.by_held.remove(&(client.held, key.client));
+        let Payer { tenant, address } = key.client;
+        self.by_held.remove(&(tenant, client.held, address));
         grant.amount += amount;
         function.held += amount;
         client.held += amount;
         self.used += amount;
-        self.by_held.insert((client.held, key.client));
+        self.tenants.add(tenant, amount);
+        self.by_held.insert((tenant, client.held, address));
     }
 
     /// Removes a grant and returns its owner, or `None` if it was already removed.
@@ -183,10 +196,12 @@ impl<F: Clone + Ord, H: Holding> Accounts<F, H> {
         let function = client.functions.get_mut(&key.function)?;
         let GrantEntry { amount, holding } = function.grants.remove(&key.id)?;
 
-        self.by_held.remove(&(client.held, key.client));
+        let Payer { tenant, address } = key.client;
+        self.by_held.remove(&(tenant, client.held, address));
         function.held -= amount;
         client.held -= amount;
         self.used -= amount;
+        self.tenants.remove(&tenant, amount);
 
         if function.grants.is_empty() {
             client.functions.remove(&key.function);
@@ -194,12 +209,13 @@ impl<F: Clone + Ord, H: Holding> Accounts<F, H> {
         if client.functions.is_empty() {
             self.clients.remove(&key.client);
         } else {
-            self.by_held.insert((client.held, key.client));
+            self.by_held.insert((tenant, client.held, address));
         }
         Some(holding)
     }
 
-    /// Chooses a grant to revoke so that `client` can get `amount`. In order of preference:
+    /// Chooses a grant to revoke so that `client` can get `amount`: one of the largest namespace, if
+    /// that holds more than the client's. Otherwise, within the client's namespace:
     ///
     /// 1. an unused grant of a client that holds more;
     /// 2. an unused grant of `client`, if it exceeds an equal share of `limit`;
@@ -207,18 +223,25 @@ impl<F: Clone + Ord, H: Holding> Accounts<F, H> {
     /// 4. a grant of `client` that is unused, or whose function holds more than `function`.
     pub(super) fn choose_victim(
         &mut self,
-        client: IpAddr,
+        client: Payer,
         function: &F,
         amount: u64,
         limit: u64,
     ) -> Option<GrantKey<F>> {
+        if let Some((largest, held)) = self.tenants.iter().max_by_key(|(_, held)| *held)
+            && held > self.tenants.held(&client.tenant) + amount
+            && let Some(grant) = self.revocable_above(*largest, 0)
+        {
+            return Some(grant.key);
+        }
+
         let client_total = self.held_by(client) + amount;
         let function_account = self.function(client, function);
         let function_total = function_account.map_or(0, |account| account.held) + amount;
         let equal_share = limit / self.clients.len().max(1) as u64;
 
         // Rule 1. A grant in use is kept as the candidate for rule 3.
-        let other_grant = match self.revocable_above(client_total) {
+        let other_grant = match self.revocable_above(client.tenant, client_total) {
             Some(grant) if grant.priority.is_unused() => return Some(grant.key),
             in_use => in_use.map(|grant| grant.key),
         };
@@ -247,14 +270,15 @@ impl<F: Clone + Ord, H: Holding> Accounts<F, H> {
 
     /// Chooses a grant of a client that holds more than `amount`.
     pub(super) fn victim_above(&mut self, amount: u64) -> Option<GrantKey<F>> {
-        self.revocable_above(amount).map(|grant| grant.key)
+        let &(tenant, ..) = self.by_held.iter().max_by_key(|(_, held, _)| *held)?;
+        self.revocable_above(tenant, amount).map(|grant| grant.key)
     }
 
-    /// Chooses among the clients that hold more than `amount`: an unused grant, or else a grant in
-    /// use of the client that holds most.
-    fn revocable_above(&mut self, amount: u64) -> Option<Revocable<F>> {
+    /// Chooses among a namespace's clients that hold more than `amount`: an unused grant, or else a
+    /// grant in use of the client that holds most.
+    fn revocable_above(&mut self, tenant: Option<Tenant>, amount: u64) -> Option<Revocable<F>> {
         let mut first_in_use = None;
-        for client in self.holding_more_than(amount) {
+        for client in self.holding_more_than(tenant, amount) {
             let Some(grant) = self.revocable(client) else {
                 continue;
             };
@@ -268,18 +292,16 @@ impl<F: Clone + Ord, H: Holding> Accounts<F, H> {
     }
 
     /// Returns the largest clients first. Clients with equal shares are not revoked for each other.
-    fn holding_more_than(&self, amount: u64) -> Vec<IpAddr> {
-        self.by_held
-            .iter()
-            .rev()
+    fn holding_more_than(&self, tenant: Option<Tenant>, amount: u64) -> Vec<Payer> {
+        self.largest_clients(tenant)
             .take_while(|(held, _)| *held > amount)
             .take(CLIENTS_COMPARED)
-            .map(|(_, client)| *client)
+            .map(|(_, client)| client)
             .collect()
     }
 
     /// Chooses among the grants of the function for which a client holds most.
-    fn revocable(&mut self, client: IpAddr) -> Option<Revocable<F>> {
+    fn revocable(&mut self, client: Payer) -> Option<Revocable<F>> {
         let functions = self.clients.get_mut(&client)?.functions.iter_mut();
         let (function, account) = functions.max_by_key(|(_, account)| account.held)?;
         let RankedGrant { priority, id } = account.candidate()?;

@@ -1,11 +1,11 @@
 //! Memory for request bodies that are buffered before they are forwarded or stored.
 
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
 use slimfaas_model::function::FunctionId;
+use slimfaas_model::net::client::Payer;
 use slimfaas_model::stats::BudgetState;
 use slimfaas_model::time::duration;
 use slimfaas_platform::clock::{self, Tick};
@@ -54,7 +54,11 @@ impl BodyMemory {
     /// # Errors
     ///
     /// Fails if no memory becomes free within a few seconds.
-    pub async fn buffer(&self, client: IpAddr, purpose: Purpose) -> Result<Buffer, Exhausted> {
+    pub async fn buffer(&self, sender: Payer, purpose: Purpose) -> Result<Buffer, Exhausted> {
+        let client = match &purpose {
+            Purpose::Call(id) | Purpose::GatewayApi(id) => sender.calling(&id.namespace),
+            Purpose::Event(_) => sender,
+        };
         let arrival = Arc::new(Arrival::begin());
         let grant = self
             .0
@@ -200,11 +204,14 @@ impl Holding for Arrival {
 
 #[cfg(test)]
 mod tests {
-    use std::net::Ipv4Addr;
+    use std::net::{IpAddr, Ipv4Addr};
 
     use super::*;
 
-    const CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+    const CLIENT: Payer = Payer {
+        tenant: None,
+        address: IpAddr::V4(Ipv4Addr::LOCALHOST),
+    };
 
     fn call() -> Purpose {
         Purpose::Call(FunctionId::new("default", "f"))

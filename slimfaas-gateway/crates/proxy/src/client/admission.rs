@@ -1,5 +1,5 @@
 //! Limits client connections, and concurrent requests on HTTP/2 connections. Each may need a file
-//! descriptor for a function, so all come out of one budget with a fair share per client.
+//! descriptor for a function, so all come out of one budget with fair shares.
 //!
 //! When the budget is exhausted, connections are accepted in a small reserve, which serves health
 //! probes only. So probes always succeed, and other clients get a 503 instead of a reset.
@@ -7,19 +7,20 @@
 //! One peer, such as an ingress, may have many clients and call many functions. [`super::shares`]
 //! divides the budget among those.
 
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use http::request;
 use http::uri::PathAndQuery;
 use parking_lot::Mutex;
+use slimfaas_model::net::client::Payer;
+use slimfaas_model::share::Share;
 use slimfaas_model::stats::BudgetState;
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_platform::resources::CONNECTION_BYTES;
 use tokio::task::AbortHandle;
 
-use super::shares::{ConnectionUsage, RequestConnection, RequestShares};
+use super::shares::{RequestConnection, RequestShares};
 use super::timeouts::ConnectionActivity;
 use crate::budget::{Budget, Exhausted, Grant, Holding, Priority};
 
@@ -43,6 +44,7 @@ pub struct Admission {
     /// Open HTTP/1.1 connections to functions, including those of queued requests and events.
     upstreams: Arc<AtomicU64>,
     shares: RequestShares,
+    has_several_namespaces: bool,
 }
 
 /// Adds an amount to a gauge until it is dropped.
@@ -70,13 +72,14 @@ impl Drop for GaugeGuard {
 impl Admission {
     /// Creates a budget of `connections`. Each request beyond the first on a connection counts as
     /// one.
-    pub fn new(connections: u64) -> Self {
+    pub fn new(connections: u64, has_several_namespaces: bool) -> Self {
         Self {
             open: Budget::new(connections),
             reserve: Budget::new(RESERVE),
             large_heads: Arc::default(),
             upstreams: Arc::default(),
             shares: RequestShares::default(),
+            has_several_namespaces,
         }
     }
 
@@ -93,7 +96,7 @@ impl Admission {
     /// Admits an accepted connection, into the reserve if the budget is exhausted.
     pub(crate) fn connection(
         &self,
-        client: IpAddr,
+        client: Payer,
         activity: &Arc<ConnectionActivity>,
     ) -> Result<Admitted, Exhausted> {
         let holder = BudgetHolder::starting(HolderKind::Connection(Arc::clone(activity)));
@@ -127,28 +130,27 @@ impl Admission {
         Ok(Some((admitted, GaugeGuard::add(&self.large_heads, amount))))
     }
 
-    /// Returns the usage of the budget while `requests` are in progress.
+    /// Returns the usage of the budget while `requests` are in progress. Idle connections count as
+    /// free, since they can be evicted.
     #[inline]
-    pub(crate) fn usage(&self, requests: u64) -> ConnectionUsage {
-        ConnectionUsage {
-            used: requests + self.large_heads.load(Ordering::Relaxed),
-            limit: self.open.limit(),
-        }
+    pub(crate) fn usage(&self, requests: u64) -> Share {
+        let large_heads = self.large_heads.load(Ordering::Relaxed);
+        Share::new(self.open.limit(), requests + large_heads)
+    }
+
+    /// Returns the share of a namespace that has `held` of `all` requests. The only namespace of an
+    /// installation needs none.
+    pub(crate) fn of_tenant(&self, all: Share, held: u64) -> Option<Share> {
+        self.has_several_namespaces.then(|| all.of(held))
     }
 
     pub(crate) fn shares(&self) -> &RequestShares {
         &self.shares
     }
 
-    /// Returns whether a destination that has `held` requests gets another one from `peer`. Peers
-    /// with few connections are exempt, so that an attacker cannot lock them out.
-    pub(crate) fn admits_destination(
-        &self,
-        usage: ConnectionUsage,
-        held: u64,
-        peer: IpAddr,
-    ) -> bool {
-        usage.admits_destination(held) || !self.open.is_among_largest(peer)
+    /// Returns whether `peer` has few connections, compared with the others of its namespace.
+    pub(crate) fn is_small_peer(&self, peer: Payer) -> bool {
+        !self.open.is_among_largest(peer)
     }
 
     /// Counts a request that exceeds its share in the metrics of the budget.
@@ -168,7 +170,7 @@ impl Admission {
     }
 
     /// Admits a further concurrent request on a connection.
-    pub(crate) fn request(&self, client: IpAddr, task: AbortHandle) -> Result<Admitted, Exhausted> {
+    pub(crate) fn request(&self, client: Payer, task: AbortHandle) -> Result<Admitted, Exhausted> {
         let holder = BudgetHolder {
             kind: HolderKind::Request,
             task: Mutex::new(HolderTask::Running(task)),

@@ -2,7 +2,7 @@
 //!
 //! [`super::admission`] accounts a connection to its peer, and evicts those of the largest peer.
 //! That does not help if the peer is an ingress, whose connections serve many clients and
-//! functions. So parts of the budget are kept free by rejecting requests:
+//! functions. So each namespace has a [`Share`], parts of which are kept free by rejecting requests:
 //!
 //! - the last quarter is for those clients of a known proxy that have few requests;
 //! - the last eighth is for [`Destination`]s with few requests.
@@ -11,26 +11,22 @@
 //! still served. If those need the last eighth too, the largest client's requests are evicted.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::net::client::fair_share;
+use slimfaas_model::net::client::{ClientId, Tenant};
+use slimfaas_model::share::{Headroom, Share, Tally};
 
 /// Number of concurrent requests that a client or a destination may have as long as any connection
 /// is free.
 const REQUESTS_MIN: u64 = 8;
 
-/// One part in this many of the budget is kept for clients with few requests.
-const CLIENT_HEADROOM_DIVISOR: u64 = 4;
+/// The part of a namespace's share that is kept for clients with few requests.
+pub(crate) const CLIENT_HEADROOM: Headroom = Headroom::Quarter;
 
-/// One part in this many of the budget is kept for destinations with few requests.
-const DESTINATION_HEADROOM_DIVISOR: u64 = 8;
-
-/// Requests are counted once one part in this many of the budget is in use. Below that, they take
-/// no lock.
-const COUNTED_DIVISOR: u64 = 8;
+/// The part of a namespace's share that is kept for destinations with few requests.
+pub(crate) const DESTINATION_HEADROOM: Headroom = Headroom::Eighth;
 
 /// The part of the gateway for which a request holds its connection. Each has a share of its own,
 /// as have the synchronous calls of each function, which the function counts.
@@ -39,73 +35,44 @@ pub(crate) enum Destination {
     /// An asynchronous call of this function that is being received or stored, or a report of its
     /// completion.
     Queue(FunctionId),
-    /// A long poll for a call of the function with this number in the store.
-    LongPoll(u64),
+    /// A long poll for a call of this function.
+    LongPoll(FunctionId),
     /// An event, with its name unless that is in the body.
     Event(Option<Box<str>>),
     /// Any other request that the gateway answers itself.
     GatewayApi,
 }
 
-/// The usage of the connection budget by requests. Idle connections count as free, since they can
-/// be evicted.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct ConnectionUsage {
-    pub(crate) used: u64,
-    pub(crate) limit: u64,
+/// Returns whether all holders of `share` together have reached into its `headroom`.
+pub(crate) fn is_nearly_full(share: Share, headroom: Headroom) -> bool {
+    share.leaving(headroom, share.used()).is_exceeded()
 }
 
-impl ConnectionUsage {
-    /// Returns whether so few requests are in progress that no share can be exceeded soon.
-    #[inline]
-    pub(crate) fn is_light(self) -> bool {
-        self.used < self.limit / COUNTED_DIVISOR
-    }
-
-    /// Returns whether the part that is kept for destinations with few requests is in use.
-    pub(crate) fn is_nearly_full(self) -> bool {
-        !self.admits_destination(u64::MAX)
-    }
-
-    /// Returns whether a client of a known proxy that has `held` requests gets another one.
-    pub(crate) fn admits_client(self, held: u64) -> bool {
-        self.admits(held, CLIENT_HEADROOM_DIVISOR)
-    }
-
-    /// Returns whether a destination that has `held` requests gets another one.
-    pub(crate) fn admits_destination(self, held: u64) -> bool {
-        self.admits(held, DESTINATION_HEADROOM_DIVISOR)
-    }
-
-    /// Within the headroom, a holder may not have more than remains free.
-    fn admits(self, held: u64, headroom_divisor: u64) -> bool {
-        let free = self.limit.saturating_sub(self.used);
-        free >= self.limit / headroom_divisor || held < free.max(REQUESTS_MIN)
-    }
-}
-
-/// Returns whether so few requests wait for a function that no share can be exceeded soon.
-#[inline]
-pub(crate) fn are_few_waiting(waiting: u32, waiting_max: u32) -> bool {
-    u64::from(waiting) <= u64::from(waiting_max) / COUNTED_DIVISOR
+/// Returns whether a holder of `held` other requests may keep a new one, which `share` includes.
+/// Within the headroom, a holder may not have more than remains free.
+pub(crate) fn admits(share: Share, headroom: Headroom, held: u64) -> bool {
+    !is_nearly_full(share, headroom)
+        || held < REQUESTS_MIN
+        || share.leaving(Headroom::Half, held).admits(1)
 }
 
 /// Returns whether a client with `held` requests may call a function for which `waiting` of at most
 /// `waiting_max` requests wait. All of its requests are taken to be among those.
 pub(crate) fn admits_waiting(held: u64, waiting: u32, waiting_max: u32) -> bool {
-    let free = u64::from(waiting_max.saturating_sub(waiting));
-    held.min(u64::from(waiting)) <= fair_share(free)
+    let all = Share::new(waiting_max.into(), waiting.into());
+    !all.of(held.min(all.used())).is_exceeded()
 }
 
-/// The requests in progress, by client and by destination. Clones share the counts.
+/// The requests in progress, by namespace, client and destination. Clones share the counts.
 #[derive(Clone, Default)]
 pub(crate) struct RequestShares(Arc<Mutex<RequestCounts>>);
 
 #[derive(Default)]
 struct RequestCounts {
-    /// The requests of each client, by their numbers.
-    by_client: BTreeMap<IpAddr, BTreeMap<u64, Evictable>>,
-    by_destination: BTreeMap<Destination, u64>,
+    by_tenant: Tally<Option<Tenant>>,
+    /// The requests of each client by their numbers, with the namespaces that are charged.
+    by_client: BTreeMap<ClientId, BTreeMap<u64, (Option<Tenant>, Evictable)>>,
+    by_destination: Tally<(Option<Tenant>, Destination)>,
     next_number: u64,
 }
 
@@ -125,16 +92,17 @@ pub(crate) type Evictable = Option<Arc<dyn RequestConnection>>;
 /// The numbers of other requests that were in progress when a request was counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct OtherRequests {
+    pub(crate) of_tenant: u64,
     pub(crate) of_client: u64,
     pub(crate) of_destination: u64,
 }
 
 impl RequestShares {
-    /// Counts a request until the returned guard is dropped. `client` is an account. A synchronous
-    /// call has no `destination`.
+    /// Counts a request until the returned guard is dropped. A synchronous call has no `destination`.
     pub(crate) fn count(
         &self,
-        client: IpAddr,
+        tenant: Option<Tenant>,
+        client: ClientId,
         destination: Option<Destination>,
         evictable: Evictable,
     ) -> (CountedRequest, OtherRequests) {
@@ -142,22 +110,24 @@ impl RequestShares {
         let number = counts.next_number;
         counts.next_number += 1;
 
-        let requests = counts.by_client.entry(client).or_default();
         let mut others = OtherRequests {
-            of_client: requests.len() as u64,
+            of_tenant: counts.by_tenant.held(&tenant),
+            of_client: counts.by_client.get(&client).map_or(0, BTreeMap::len) as u64,
             of_destination: 0,
         };
-        requests.insert(number, evictable);
+        counts.by_tenant.add(tenant, 1);
+        let requests = counts.by_client.entry(client).or_default();
+        requests.insert(number, (tenant, evictable));
 
         if let Some(destination) = &destination {
-            let count = counts.by_destination.entry(destination.clone());
-            let count = count.or_default();
-            others.of_destination = *count;
-            *count += 1;
+            let key = (tenant, destination.clone());
+            others.of_destination = counts.by_destination.held(&key);
+            counts.by_destination.add(key, 1);
         }
 
         let counted = CountedRequest {
             shares: self.clone(),
+            tenant,
             client,
             number,
             destination,
@@ -165,20 +135,30 @@ impl RequestShares {
         (counted, others)
     }
 
-    /// Evicts the newest request of the largest client, if that exceeds its share and has more than
-    /// twice the `held` requests of the client that needs the room. Returns the largest client then.
-    pub(crate) fn evict_for(&self, held: u64, usage: ConnectionUsage) -> Option<IpAddr> {
+    /// Evicts the newest request of the largest client from the `share` of `tenant`, if that client
+    /// exceeds its part and has more than twice the `held` requests of the client that needs the room.
+    /// Returns the largest client then.
+    pub(crate) fn evict_for(
+        &self,
+        tenant: Option<Tenant>,
+        share: Share,
+        held: u64,
+    ) -> Option<ClientId> {
         let mut counts = self.0.lock();
         let clients = counts.by_client.iter_mut();
         let (client, requests) = clients.max_by_key(|(_, requests)| requests.len())?;
 
         let largest = requests.len() as u64;
-        if usage.admits_client(largest) || largest <= 2 * held {
+        if admits(share, CLIENT_HEADROOM, largest) || largest <= 2 * held {
             return None;
         }
 
         // A shared HTTP/2 connection may have the requests of other clients.
-        let (number, holder) = requests.iter().rev().find_map(|(number, holder)| {
+        let mut charged = requests
+            .iter()
+            .filter(|(_, (payer, _))| *payer == tenant)
+            .rev();
+        let (number, holder) = charged.find_map(|(number, (_, holder))| {
             let holder = holder.as_ref().filter(|holder| !holder.is_shared())?;
             Some((*number, Arc::clone(holder)))
         })?;
@@ -191,10 +171,11 @@ impl RequestShares {
     }
 }
 
-/// Keeps a request in the shares of its client and its destination until it is dropped.
+/// Keeps a request in the shares of its namespace, client and destination until it is dropped.
 pub(crate) struct CountedRequest {
     shares: RequestShares,
-    client: IpAddr,
+    tenant: Option<Tenant>,
+    client: ClientId,
     number: u64,
     destination: Option<Destination>,
 }
@@ -209,13 +190,9 @@ impl Drop for CountedRequest {
             }
         }
 
-        if let Some(destination) = &self.destination
-            && let Some(count) = counts.by_destination.get_mut(destination)
-        {
-            *count -= 1;
-            if *count == 0 {
-                counts.by_destination.remove(destination);
-            }
+        counts.by_tenant.remove(&self.tenant, 1);
+        if let Some(destination) = self.destination.take() {
+            counts.by_destination.remove(&(self.tenant, destination), 1);
         }
     }
 }
@@ -237,10 +214,18 @@ mod tests {
             (800, REQUESTS_MIN - 1, true, true),
             (800, REQUESTS_MIN, false, false),
         ] {
-            let usage = ConnectionUsage { used, limit: 800 };
+            let usage = Share::new(800, used);
 
-            assert_eq!(usage.admits_client(held), client, "{used} {held}");
-            assert_eq!(usage.admits_destination(held), destination, "{used} {held}");
+            assert_eq!(
+                admits(usage, CLIENT_HEADROOM, held),
+                client,
+                "{used} {held}"
+            );
+            assert_eq!(
+                admits(usage, DESTINATION_HEADROOM, held),
+                destination,
+                "{used} {held}"
+            );
         }
     }
 
@@ -265,11 +250,20 @@ mod tests {
     #[test]
     fn counts_requests_until_they_end() {
         let shares = RequestShares::default();
-        let count = |host: u8, function| {
-            let destination = Some(Destination::LongPoll(function));
-            shares.count([10, 0, 0, host].into(), destination, None)
+        let count = |host: u8, function: u8| {
+            let destination = Some(Destination::LongPoll(FunctionId::new(
+                "shop",
+                &function.to_string(),
+            )));
+            shares.count(
+                None,
+                ClientId::of([10, 0, 0, host].into()),
+                destination,
+                None,
+            )
         };
         let others = |of_client, of_destination| OtherRequests {
+            of_tenant: 3,
             of_client,
             of_destination,
         };
@@ -280,6 +274,8 @@ mod tests {
 
         drop(held);
         let counts = shares.0.lock();
-        assert!(counts.by_client.is_empty() && counts.by_destination.is_empty());
+        assert!(counts.by_client.is_empty());
+        assert_eq!(counts.by_tenant, Tally::default());
+        assert_eq!(counts.by_destination, Tally::default());
     }
 }

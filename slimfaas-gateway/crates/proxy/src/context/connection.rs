@@ -36,7 +36,7 @@ use crate::budget::Holding;
 use crate::client::admission::Admitted;
 use crate::client::streams::{Stream, Streams};
 use crate::client::timeouts::ConnectionActivity;
-use crate::rejection::Rejection;
+use crate::rejection::{ConnectionLimit, Rejection};
 use crate::wire::headers::{CALLBACK, X_FORWARDED_FOR, is_forwarded};
 
 /// Time for which a peer stays trusted as a proxy. It may turn out to be a tenant's new pod.
@@ -167,8 +167,10 @@ impl Connection {
 
     /// Counts a request against the connection budget, and rejects it if that is exhausted.
     pub(crate) fn admit(&self, stream: Option<&Stream>) -> Result<(), Rejection> {
+        const FULL: Rejection = Rejection::TooManyConnections(ConnectionLimit::Gateway);
+
         if self.admitted.holding().is_reserve() {
-            return Err(Rejection::TooManyConnections);
+            return Err(FULL);
         }
 
         // The connection's own grant covers its first request.
@@ -176,8 +178,12 @@ impl Connection {
             && self.activity.is_shared()
             && let Some(task) = stream.task()
         {
-            let admitted = self.core.gateway.admission.request(self.peer.ip(), task);
-            stream.hold(admitted.map_err(|_exhausted| Rejection::TooManyConnections)?);
+            let admitted = self
+                .core
+                .gateway
+                .admission
+                .request(self.admitted.client(), task);
+            stream.hold(admitted.map_err(|_exhausted| FULL)?);
         }
         Ok(())
     }

@@ -1,11 +1,13 @@
 //! The state that all cores share, and the state of one core.
 
+use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use slimfaas_config::Limits;
 use slimfaas_model::access::callback::CallbackNetworks;
+use slimfaas_model::net::client::Payer;
 use slimfaas_model::net::network::IpNetwork;
 use slimfaas_platform::net::upstream::UpstreamConnector;
 use slimfaas_registry::{CallerIndex, IdentityIndex, Registry};
@@ -75,6 +77,13 @@ pub struct Gateway {
     pub tracer: Option<Arc<Tracer>>,
     /// Once it is set, responses ask clients to close the connection.
     pub shutdown: ShutdownFlag,
+}
+
+impl Gateway {
+    /// Returns the sender at `address`, with its namespace if it is a pod.
+    pub(crate) fn payer(&self, address: IpAddr) -> Payer {
+        Payer::new(self.callers.tenant_at(address.to_canonical()), address)
+    }
 }
 
 /// Tells the cores that the process is shutting down.

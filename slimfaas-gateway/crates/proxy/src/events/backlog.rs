@@ -5,22 +5,31 @@
 
 use std::cell::Cell;
 use std::collections::HashMap;
+use std::net::IpAddr;
+use std::ops::{Add, Sub};
 use std::rc::Rc;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::net::client::{ClientId, fair_share};
+use slimfaas_model::net::client::{Payer, Tenant};
+use slimfaas_model::share::{Share, Tally};
 use slimfaas_registry::deliveries::{BACKLOG_MAX, CONCURRENCY_MAX};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::context::warnings::SubjectWarnings;
+use crate::rejection::Rejection;
+
+/// The rejection of an event for which a subscriber has no room.
+pub(super) const BACKLOG_FULL: Rejection = Rejection::EventsFull {
+    limit: "backlog of a subscriber",
+};
 
 /// Maximum concurrent deliveries of one publisher to one replica.
 const PUBLISHER_CONCURRENCY_MAX: usize = CONCURRENCY_MAX - 2;
 
 /// A number of events, and their memory.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(super) struct EventUsage {
     pub(super) events: usize,
     pub(super) kib: usize,
@@ -39,14 +48,49 @@ impl EventUsage {
         self.keeps_up() || (self.events < BACKLOG_MAX && is_within_share)
     }
 
-    /// Returns whether a publisher that has this much in delivery, to all subscribers together, may
-    /// add an event of `kib`. `free` includes the memory of that event, but not its permit.
-    fn is_publisher_within_share(self, kib: usize, free: Self) -> bool {
-        let leaves_events = (self.events as u64) < fair_share(free.events as u64 + 1);
-        let leaves_memory =
-            (self.kib + kib) as u64 <= fair_share(free.kib.saturating_sub(kib) as u64);
-        self.events == 0 || (leaves_events && leaves_memory)
+    /// Returns how much of this free room a holder that has `held` may add.
+    fn room_of(self, held: Self) -> Self {
+        Self {
+            events: room(self.events, held.events),
+            kib: room(self.kib, held.kib),
+        }
     }
+
+    fn admits(self, kib: usize) -> bool {
+        self.events > 0 && self.kib >= kib
+    }
+
+    fn one(kib: usize) -> Self {
+        Self { events: 1, kib }
+    }
+}
+
+impl Add for EventUsage {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self {
+            events: self.events + other.events,
+            kib: self.kib + other.kib,
+        }
+    }
+}
+
+impl Sub for EventUsage {
+    type Output = Self;
+
+    fn sub(self, other: Self) -> Self {
+        Self {
+            events: self.events - other.events,
+            kib: self.kib - other.kib,
+        }
+    }
+}
+
+/// Returns how much of `free` the [`Share`] of a holder that has `held` still admits.
+fn room(free: usize, held: usize) -> usize {
+    let share = Share::new(free as u64, 0).of(held as u64);
+    usize::try_from(share.free()).unwrap_or(free)
 }
 
 /// The subscriber that a backlog belongs to.
@@ -63,23 +107,18 @@ pub(super) enum BacklogOwner {
 struct Backlog {
     usage: EventUsage,
     /// The parts of `usage`.
-    by_publisher: HashMap<ClientId, EventUsage>,
+    by_publisher: Tally<Payer, EventUsage>,
     /// The permits of each publisher in `by_publisher`, by the id of the endpoint.
-    permits: HashMap<ClientId, HashMap<u64, Arc<Semaphore>>>,
+    permits: HashMap<Payer, HashMap<u64, Arc<Semaphore>>>,
     /// A warning has said that it is full. Another one follows only after it was empty.
     is_reported: bool,
 }
 
 impl Backlog {
     /// Returns whether there is room for another event of `publisher`.
-    fn has_room(&self, publisher: ClientId, free: EventUsage) -> bool {
-        let own = self
-            .by_publisher
-            .get(&publisher)
-            .copied()
-            .unwrap_or_default();
-        let room = BACKLOG_MAX.saturating_sub(self.usage.events);
-        if own.events as u64 >= fair_share(room as u64) {
+    fn has_room(&self, publisher: Payer, free: EventUsage) -> bool {
+        let own = self.by_publisher.held(&publisher);
+        if room(BACKLOG_MAX.saturating_sub(self.usage.events), own.events) == 0 {
             return false;
         }
         if self.usage.has_room(free) {
@@ -87,36 +126,20 @@ impl Backlog {
         }
 
         // The largest publisher may have used up the subscriber's share of the budgets alone.
-        own.keeps_up() && self.without_largest_publisher().has_room(free)
-    }
-
-    fn without_largest_publisher(&self) -> EventUsage {
-        let parts = self.by_publisher.values().copied();
+        let parts = self.by_publisher.iter().map(|(_, part)| part);
         let largest = parts.max_by_key(|part| (part.kib, part.events));
-        let largest = largest.unwrap_or_default();
-        EventUsage {
-            events: self.usage.events - largest.events,
-            kib: self.usage.kib - largest.kib,
-        }
+        own.keeps_up() && (self.usage - largest.unwrap_or_default()).has_room(free)
     }
 
-    fn add(&mut self, publisher: ClientId, kib: usize) {
-        let own = self.by_publisher.entry(publisher).or_default();
-        for usage in [own, &mut self.usage] {
-            usage.events += 1;
-            usage.kib += kib;
-        }
+    fn add(&mut self, publisher: Payer, kib: usize) {
+        self.usage = self.usage + EventUsage::one(kib);
+        self.by_publisher.add(publisher, EventUsage::one(kib));
     }
 
-    fn remove(&mut self, publisher: ClientId, kib: usize) {
-        let own = self.by_publisher.entry(publisher).or_default();
-        for usage in [&mut *own, &mut self.usage] {
-            usage.events -= 1;
-            usage.kib -= kib;
-        }
-
-        if own.events == 0 {
-            self.by_publisher.remove(&publisher);
+    fn remove(&mut self, publisher: Payer, kib: usize) {
+        self.usage = self.usage - EventUsage::one(kib);
+        self.by_publisher.remove(&publisher, EventUsage::one(kib));
+        if self.by_publisher.held(&publisher).events == 0 {
             self.permits.remove(&publisher);
         }
     }
@@ -124,14 +147,18 @@ impl Backlog {
 
 /// The backlogs of all subscribers. An event counts in full for each, since any of them keeps it in
 /// memory.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub(super) struct EventBacklogs(Arc<Mutex<AllBacklogs>>);
 
 #[derive(Default)]
 struct AllBacklogs {
     by_subscriber: HashMap<BacklogOwner, Backlog>,
-    /// Here an event counts once.
-    by_publisher: HashMap<ClientId, EventUsage>,
+    /// Here an event counts once. A publisher has one share for all the namespaces that it calls.
+    by_publisher: Tally<IpAddr, EventUsage>,
+    by_tenant: Tally<Option<Tenant>, EventUsage>,
+    /// The permits for the attempts of each namespace in `by_tenant`.
+    attempts: HashMap<Option<Tenant>, Arc<Semaphore>>,
+    attempts_per_tenant: usize,
 }
 
 thread_local! {
@@ -139,6 +166,14 @@ thread_local! {
 }
 
 impl EventBacklogs {
+    /// Creates empty backlogs, whose events may have `attempts_max` attempts in flight together.
+    pub(super) fn new(attempts_max: usize) -> Self {
+        Self(Arc::new(Mutex::new(AllBacklogs {
+            attempts_per_tenant: room(attempts_max, 0),
+            ..AllBacklogs::default()
+        })))
+    }
+
     pub(super) fn of(&self, function: &FunctionId) -> EventUsage {
         let owner = BacklogOwner::Function(function.clone());
         let all = self.0.lock();
@@ -149,29 +184,33 @@ impl EventBacklogs {
     }
 
     /// Adds an event of `kib` to the backlogs of all `subscribers`, and returns each with its entry.
-    /// Returns `None`, and adds nothing, if one of them has no room, or the publisher exceeds its share.
+    /// Adds nothing if one of them has no room, or the publisher or its namespace exceeds its share.
     pub(super) fn admit<T>(
         &self,
-        publisher: ClientId,
+        publisher: Payer,
         subscribers: Vec<(BacklogOwner, T)>,
         kib: usize,
         free: EventUsage,
-    ) -> Option<Vec<(T, PendingEvent)>> {
+    ) -> Result<Vec<(T, PendingEvent)>, Rejection> {
         if subscribers.is_empty() {
-            return Some(Vec::new());
+            return Ok(Vec::new());
         }
 
         let mut all = self.0.lock();
-        let held = all
-            .by_publisher
-            .get(&publisher)
-            .copied()
-            .unwrap_or_default();
-        if !held.is_publisher_within_share(kib, free) {
-            if PUBLISHER_WARNINGS.with(|warnings| warnings.is_due(publisher)) {
-                tracing::warn!(%publisher, events = held.events, "client has too many undelivered events");
+        let Payer { tenant, address } = publisher;
+        let free = free.room_of(all.by_tenant.held(&tenant));
+        if !free.admits(kib) {
+            let limit = "this namespace's share of the undelivered events";
+            return Err(Rejection::EventsFull { limit });
+        }
+
+        let held = all.by_publisher.held(&address);
+        if held.events > 0 && !free.room_of(held).admits(kib) {
+            if PUBLISHER_WARNINGS.with(|warnings| warnings.is_due(address)) {
+                tracing::warn!(publisher = %address, events = held.events, "client has too many undelivered events");
             }
-            return None;
+            let limit = "this client's share of the undelivered events";
+            return Err(Rejection::EventsFull { limit });
         }
 
         for (owner, _) in &subscribers {
@@ -185,18 +224,20 @@ impl EventBacklogs {
             if !std::mem::replace(&mut backlog.is_reported, true) {
                 tracing::warn!(
                     subscriber = %owner,
-                    %publisher,
+                    publisher = %address,
                     events = backlog.usage.events,
                     "subscriber is too far behind; rejecting events until it catches up"
                 );
             }
-            return None;
+            return Err(BACKLOG_FULL);
         }
 
-        let held = all.by_publisher.entry(publisher).or_default();
-        held.events += 1;
-        held.kib += kib;
+        all.by_publisher.add(address, EventUsage::one(kib));
+        all.by_tenant.add(tenant, EventUsage::one(kib));
+        let permits = all.attempts_per_tenant;
+        let attempts = all.attempts.entry(tenant);
         let event = Rc::new(CountedEvent {
+            attempts: Arc::clone(attempts.or_insert_with(|| Arc::new(Semaphore::new(permits)))),
             backlogs: self.clone(),
             publisher,
             kib,
@@ -213,25 +254,26 @@ impl EventBacklogs {
             };
             entries.push((subscriber, entry));
         }
-        Some(entries)
+        Ok(entries)
     }
 }
 
-/// Keeps an event in its publisher's share until it is dropped.
+/// Keeps an event in the shares of its publisher and its namespace until it is dropped.
 struct CountedEvent {
+    attempts: Arc<Semaphore>,
     backlogs: EventBacklogs,
-    publisher: ClientId,
+    publisher: Payer,
     kib: usize,
 }
 
 impl Drop for CountedEvent {
     fn drop(&mut self) {
         let mut all = self.backlogs.0.lock();
-        let held = all.by_publisher.entry(self.publisher).or_default();
-        held.events -= 1;
-        held.kib -= self.kib;
-        if held.events == 0 {
-            all.by_publisher.remove(&self.publisher);
+        let Payer { tenant, address } = self.publisher;
+        all.by_publisher.remove(&address, EventUsage::one(self.kib));
+        all.by_tenant.remove(&tenant, EventUsage::one(self.kib));
+        if all.by_tenant.held(&tenant).events == 0 {
+            all.attempts.remove(&tenant);
         }
     }
 }
@@ -245,6 +287,11 @@ pub(super) struct PendingEvent {
 }
 
 impl PendingEvent {
+    /// Returns the permits for the attempts of the event's namespace.
+    pub(super) fn tenant_attempts(&self) -> &Semaphore {
+        &self.event.attempts
+    }
+
     /// Waits until the publisher may have another delivery to the endpoint with this id. Its further
     /// events wait here, so that those of other publishers can pass them.
     pub(super) async fn acquire_publisher_permit(&self, endpoint: u64) -> OwnedSemaphorePermit {
@@ -304,8 +351,11 @@ mod tests {
         }
     }
 
-    fn publisher(number: usize) -> ClientId {
-        ClientId::of(std::net::Ipv4Addr::from_bits(u32::try_from(number).unwrap()).into())
+    fn publisher(number: usize) -> Payer {
+        Payer::new(
+            None,
+            std::net::Ipv4Addr::from_bits(u32::try_from(number).unwrap()).into(),
+        )
     }
 
     #[test]
@@ -334,19 +384,44 @@ mod tests {
     }
 
     #[test]
+    fn many_publishers_and_subscribers_of_one_namespace_leave_room_for_another() {
+        let backlogs = EventBacklogs::new(90);
+        let publish = |namespace, number: usize| {
+            let owner = BacklogOwner::Function(FunctionId::new(namespace, &number.to_string()));
+            let free = EventUsage {
+                events: 90 - number,
+                ..PLENTY
+            };
+            let publisher = publisher(number).calling(namespace);
+            let mut entries = backlogs.admit(publisher, vec![(owner, ())], 1, free).ok()?;
+            entries.pop().map(|((), pending)| pending)
+        };
+
+        let flood: Vec<_> = (0..90)
+            .map_while(|number| publish("blog", number))
+            .collect();
+        assert_eq!(flood.len(), 80);
+        let _hanging = flood[0].tenant_attempts().try_acquire_many(80).unwrap();
+        assert!(flood[1].tenant_attempts().try_acquire().is_err());
+
+        let other = publish("shop", 80).unwrap();
+        assert!(other.tenant_attempts().try_acquire().is_ok());
+    }
+
+    #[test]
     fn admits_an_event_for_all_subscribers_or_for_none() {
-        let backlogs = EventBacklogs::default();
+        let backlogs = EventBacklogs::new(1);
         let function = FunctionId::new("shop", "idle");
         let idle = BacklogOwner::Function(function.clone());
         let full = BacklogOwner::External("http://audit".into());
         let both = || vec![(idle.clone(), ()), (full.clone(), ())];
-        let admit_both = || backlogs.admit(ClientId::Gateway, both(), 1, PLENTY);
+        let admit_both = || backlogs.admit(publisher(BACKLOG_MAX), both(), 1, PLENTY);
 
         let mut held: Vec<_> = (0..BACKLOG_MAX)
             .map(|number| backlogs.admit(publisher(number), vec![(full.clone(), ())], 1, PLENTY))
-            .map(Option::unwrap)
+            .map(Result::unwrap)
             .collect();
-        assert!(admit_both().is_none());
+        assert!(admit_both().is_err());
         assert_eq!(backlogs.of(&function).events, 0);
 
         held.pop();

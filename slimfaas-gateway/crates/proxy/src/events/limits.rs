@@ -8,13 +8,14 @@ use std::sync::atomic::Ordering;
 use http::request;
 use slimfaas_config::{Config, EventLimits};
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::net::client::ClientId;
+use slimfaas_model::net::client::Payer;
+use slimfaas_model::share::largest_share;
 use slimfaas_model::stats::BudgetState;
 use slimfaas_platform::metrics::Instruments;
 use slimfaas_platform::resources::ProcessBudget;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::backlog::{BacklogOwner, EventBacklogs, EventUsage, PendingEvent};
+use super::backlog::{BACKLOG_FULL, BacklogOwner, EventBacklogs, EventUsage, PendingEvent};
 use super::spool::{self, Payload, Spool, SpoolLimits};
 use super::stats::EventStats;
 use super::subscribers::{DeliveryTarget, ExternalTarget, Subscribers};
@@ -113,7 +114,7 @@ impl Events {
             parse_permits: Semaphore::new(CONCURRENT_PARSES_MAX),
             memory: Arc::new(Semaphore::new(memory_kib as usize)),
             memory_kib,
-            backlogs: EventBacklogs::default(),
+            backlogs: EventBacklogs::new(limits.deliveries.min(Semaphore::MAX_PERMITS)),
             limits,
         })
     }
@@ -145,8 +146,8 @@ impl Events {
         })
     }
 
-    /// Reserves the memory of an event and its deliveries. An event that exceeds the budget is
-    /// delivered alone.
+    /// Reserves the memory of an event and its deliveries. An event that exceeds the share of a
+    /// namespace takes all of that share.
     pub(super) fn reserve(
         &self,
         head: &request::Parts,
@@ -161,9 +162,8 @@ impl Events {
         // The deliveries share the body, and each copies the head.
         let bytes = head_bytes + body_bytes + deliveries * (head_bytes + delivery_bytes);
 
-        let kib = u32::try_from(bytes / 1024)
-            .unwrap_or(u32::MAX)
-            .min(self.memory_kib);
+        let kib = (bytes as u64 / BYTES_PER_KIB).min(largest_share(self.memory_kib.into()));
+        let kib = u32::try_from(kib).unwrap_or(u32::MAX);
         let permit = Arc::clone(&self.memory).try_acquire_many_owned(kib);
         permit.map_err(|_exhausted| Rejection::EventsFull {
             limit: "memory for events",
@@ -179,23 +179,20 @@ impl Events {
     pub(super) fn admit(
         &self,
         connection: &Connection,
-        client: ClientId,
+        mut client: Payer,
         subscribers: &Subscribers,
         kib: usize,
     ) -> Result<Vec<(Vec<DeliveryTarget>, PendingEvent)>, Rejection> {
-        let full = Rejection::EventsFull {
-            limit: "backlog of a subscriber",
-        };
-
         let mut owners = Vec::new();
         for subscriber in &subscribers.functions {
             // Publishers may wait for the backlog, so it uses the function's share of connections.
             let function = subscriber.function();
             let backlog = self.backlogs.of(&function.id);
-            if !backlog.keeps_up() && !connection.admits_function(function, || backlog.events) {
-                return Err(full);
+            if !backlog.keeps_up() && !connection.admits_event(function, backlog.events) {
+                return Err(BACKLOG_FULL);
             }
 
+            client = client.calling(&function.id.namespace);
             let targets = DeliveryTarget::all_of(subscriber.clone());
             owners.push((BacklogOwner::Function(function.id.clone()), targets));
         }
@@ -204,11 +201,12 @@ impl Events {
             owners.push((BacklogOwner::External(Arc::clone(&endpoint.pod)), targets));
         }
 
+        // The event has its permit and its memory already.
         let free = EventUsage {
-            events: self.event_permits.available_permits(),
+            events: self.event_permits.available_permits() + 1,
             kib: self.memory.available_permits() + kib,
         };
-        self.backlogs.admit(client, owners, kib, free).ok_or(full)
+        self.backlogs.admit(client, owners, kib, free)
     }
 }
 

@@ -9,7 +9,6 @@ use std::sync::Arc;
 
 use http::{Response, request};
 use slimfaas_model::access::caller::Caller;
-use slimfaas_model::net::client::ClientId;
 use slimfaas_platform::clock;
 use slimfaas_registry::view::View;
 use slimfaas_telemetry::propagation;
@@ -184,7 +183,7 @@ async fn publish(
     }
 
     let memory = events.reserve(&head, &received.payload, subscribers.deliveries())?;
-    let client = ClientId::of(connection.client(&head.headers));
+    let client = connection.gateway().payer(connection.client(&head.headers));
     let broadcasts = events.admit(connection, client, &subscribers, memory.num_permits())?;
 
     // Warns if private subscribers seem to be reached through an undeclared proxy.

@@ -85,7 +85,8 @@ pub(super) async fn read_body(
     let body = RequestBody::new(body, BodyLimits::of(&gateway.limits).with_size(limit));
 
     let purpose = Purpose::Event(name.unwrap_or_default().into());
-    let buffer = gateway.body_memory.buffer(client, purpose).await?;
+    let payer = gateway.payer(client);
+    let buffer = gateway.body_memory.buffer(payer, purpose).await?;
     let arrival = Arc::clone(buffer.arrival());
     arrival
         .unless_revoked(buffer_body(events, body, buffer))

@@ -320,10 +320,8 @@ impl SpoolFile {
             .map_err(|full| SpoolError::Full(full.limit))?;
         self.bytes += by;
 
-        // Files cannot be revoked during deliveries, so a client may not use more than it leaves
-        // free.
-        let free = budget.limit().saturating_sub(budget.used());
-        if budget.held_by(grant.client()) > free {
+        // Files cannot be revoked during deliveries.
+        if budget.exceeds_share(grant.client()) {
             Err(SpoolError::Full(budget.limit()))
         } else {
             Ok(())
@@ -355,6 +353,8 @@ impl Drop for SpoolFile {
 mod tests {
     use std::net::Ipv4Addr;
 
+    use slimfaas_model::net::client::Payer;
+
     use super::*;
     use crate::budget::body::{BodyMemory, Purpose};
 
@@ -372,7 +372,7 @@ mod tests {
     async fn written(spool: &Spool, client: u8, pieces: &[usize]) -> Result<SpoolFile, SpoolError> {
         let client = Ipv4Addr::new(10, 0, 0, client).into();
         let buffer = BodyMemory::new(1 << 20)
-            .buffer(client, Purpose::Event("e".into()))
+            .buffer(Payer::new(None, client), Purpose::Event("e".into()))
             .await
             .expect("room");
 

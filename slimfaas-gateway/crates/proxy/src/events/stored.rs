@@ -115,7 +115,8 @@ pub(super) async fn store(
     let purpose = Purpose::Event(Arc::clone(&event.name));
     let memory = &connection.gateway().body_memory;
     let storing = async {
-        let buffer = memory.buffer(origin.client, purpose).await?;
+        let payer = connection.gateway().payer(origin.client);
+        let buffer = memory.buffer(payer, purpose).await?;
         let accepted = AcceptedEvent {
             requests,
             body,

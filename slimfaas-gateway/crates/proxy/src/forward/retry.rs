@@ -51,7 +51,7 @@ pub(super) async fn forward(
     let mut buffer = connection
         .gateway()
         .body_memory
-        .buffer(client, purpose)
+        .buffer(connection.gateway().payer(client), purpose)
         .await?;
     // Under memory pressure the budget may revoke the grant, which cancels the call.
     let memory_grant = Arc::clone(buffer.arrival());

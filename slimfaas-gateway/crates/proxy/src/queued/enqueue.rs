@@ -299,7 +299,8 @@ pub(crate) fn prepare<'a>(
         outcome.record_activity(&function);
     }
 
-    let client = ClientId::of(call.client);
+    let payer = outcome.connection.gateway().payer(call.client);
+    let client = payer.client_in(&function.id.namespace);
     // A request with an idempotency key may repeat a stored one, which needs no room. That is known
     // only once its body is read, so a full queue rejects it early only if the body is large.
     if option_headers.key.is_none() || needs_file(call.length) {
@@ -375,8 +376,8 @@ pub(crate) fn accept(
 
     let head = stored_head(&function, call);
     Ok(Accepted {
+        client: gateway.payer(call.client).client_in(&function.id.namespace),
         function,
-        client: ClientId::of(call.client),
         head,
         body: Bytes::new(),
         options,
@@ -599,7 +600,8 @@ impl PreparedCall<'_> {
         }
 
         let purpose = Purpose::Call(self.request.function.id.clone());
-        let mut buffer = gateway.body_memory.buffer(client, purpose).await?;
+        let payer = gateway.payer(client);
+        let mut buffer = gateway.body_memory.buffer(payer, purpose).await?;
         let memory_grant = Arc::clone(buffer.arrival());
 
         // The budget may revoke the buffer of a body that is still arriving, which aborts this.

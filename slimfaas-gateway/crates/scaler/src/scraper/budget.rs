@@ -1,9 +1,12 @@
-//! Divides memory, connections and CPU time among the functions that have triggers.
+//! Divides memory, connections and CPU time equally among the namespaces that have triggers, and the
+//! part of each namespace among its functions.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use slimfaas_model::share::largest_share;
 use slimfaas_platform::clock::{self, Instant};
 use tokio::sync::Semaphore;
 
@@ -38,14 +41,20 @@ pub(super) struct TriggerBudget {
     pub(super) requests: Semaphore,
     requests_max: usize,
     sample_bytes: usize,
-    functions: AtomicUsize,
+    namespaces: Mutex<BTreeMap<Arc<str>, Weak<Semaphore>>>,
     /// The instant up to which work has been granted.
     busy_until: Mutex<Instant>,
 }
 
+/// Counts a function in the part of its namespace until it is dropped. It has the namespace's permits
+/// for concurrent scrapes, since each function may have one however small its part is.
+pub(super) struct TriggerMember(Arc<Semaphore>);
+
 /// The resources of one function for one round of scrapes and its evaluation.
 #[derive(Clone, Copy)]
-pub(super) struct TriggerShare {
+pub(super) struct TriggerShare<'a> {
+    /// Permits for the concurrent scrapes of the function's namespace.
+    pub(super) namespace_requests: &'a Semaphore,
     /// Bytes of stored samples. Responses in flight may take as much again.
     pub(super) sample_bytes: usize,
     /// Number of concurrent scrapes.
@@ -61,22 +70,34 @@ impl TriggerBudget {
             requests: Semaphore::new(requests_max),
             requests_max,
             sample_bytes: sample_bytes.min(SAMPLE_BYTES_MAX),
-            functions: AtomicUsize::new(0),
+            namespaces: Mutex::default(),
             busy_until: Mutex::new(clock::now()),
         }
     }
 
-    /// Sets the number of functions that share the budget equally.
-    pub(super) fn divide_among(&self, functions: usize) {
-        self.functions.store(functions, Ordering::Relaxed);
+    /// Adds a function of `namespace` to those that divide the budget.
+    pub(super) fn join(&self, namespace: &Arc<str>) -> TriggerMember {
+        let mut namespaces = self.namespaces.lock();
+        if let Some(requests) = namespaces.get(namespace).and_then(Weak::upgrade) {
+            return TriggerMember(requests);
+        }
+
+        let permits = usize::try_from(largest_share(self.requests_max as u64));
+        let requests = Arc::new(Semaphore::new(permits.unwrap_or(self.requests_max)));
+        namespaces.insert(Arc::clone(namespace), Arc::downgrade(&requests));
+        TriggerMember(requests)
     }
 
-    pub(super) fn share(&self) -> TriggerShare {
-        let functions = self.functions.load(Ordering::Relaxed).max(1);
+    pub(super) fn share<'a>(&self, member: &'a TriggerMember) -> TriggerShare<'a> {
+        let mut namespaces = self.namespaces.lock();
+        namespaces.retain(|_, members| members.strong_count() > 0);
+
+        let parts = namespaces.len() * Arc::strong_count(&member.0);
         TriggerShare {
-            sample_bytes: (self.sample_bytes / functions).min(STORED_BYTES_MAX),
-            requests: (self.requests_max / functions).clamp(1, REQUESTS_PER_FUNCTION),
-            work: (TOTAL_WORK_MAX / functions).min(WORK_MAX),
+            namespace_requests: &member.0,
+            sample_bytes: (self.sample_bytes / parts).min(STORED_BYTES_MAX),
+            requests: (self.requests_max / parts).clamp(1, REQUESTS_PER_FUNCTION),
+            work: (TOTAL_WORK_MAX / parts).min(WORK_MAX),
         }
     }
 
@@ -107,6 +128,21 @@ mod tests {
         let began = clock::now();
         budget.throttle(millis * WORK_PER_MILLISECOND).await;
         (clock::now() - began).as_millis()
+    }
+
+    #[tokio::test]
+    async fn the_functions_of_one_namespace_do_not_shrink_the_part_of_another() {
+        let budget = TriggerBudget::new(1 << 20);
+        let shop = budget.join(&"shop".into());
+        let blog: Vec<_> = (0..512).map(|_| budget.join(&"blog".into())).collect();
+
+        assert_eq!(budget.share(&shop).sample_bytes, 512 << 10);
+        let flooded = budget.share(&blog[0]);
+        assert_eq!(flooded.sample_bytes, 1 << 10);
+        assert!(flooded.namespace_requests.available_permits() < budget.requests_max);
+
+        drop(blog);
+        assert_eq!(budget.share(&shop).sample_bytes, 1 << 20);
     }
 
     #[tokio::test(start_paused = true)]

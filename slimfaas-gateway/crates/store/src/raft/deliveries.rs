@@ -1,11 +1,12 @@
 //! Limits the memory of the requests that this process is delivering. Functions choose their own
 //! concurrency, and clients the size of the requests.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use slimfaas_model::net::client::Tenant;
+use slimfaas_model::share::{Headroom, Share, Tally};
 
 use crate::state::queue::call::INLINE_RESPONSE_BYTES_MAX;
 use crate::state::queue::request::QueuedRequest;
@@ -18,13 +19,15 @@ const FILE_BUFFER_BYTES: u64 = 256 << 10;
 
 pub(super) struct DeliveryMemory {
     free: u64,
+    by_tenant: Tally<Tenant>,
     /// Bytes in use by the number of the function.
-    used: BTreeMap<u64, u64>,
+    by_function: Tally<u64>,
 }
 
 /// Counts as used until it is dropped.
 pub(super) struct DeliveryPermit {
     memory: Arc<Mutex<DeliveryMemory>>,
+    tenant: Tenant,
     function: u64,
     bytes: u64,
     request: Vec<u8>,
@@ -34,7 +37,8 @@ impl DeliveryMemory {
     pub(super) fn new(bytes: u64) -> Arc<Mutex<Self>> {
         Arc::new(Mutex::new(Self {
             free: bytes,
-            used: BTreeMap::new(),
+            by_tenant: Tally::default(),
+            by_function: Tally::default(),
         }))
     }
 }
@@ -52,25 +56,31 @@ fn delivery_bytes(queued: &QueuedRequest) -> u64 {
 }
 
 impl DeliveryPermit {
-    /// Returns `None` if the request's function would use more than is free, so that some remains
-    /// for the others.
+    /// Returns `None` if the request's function or its `namespace` has used up its share. The caller
+    /// is not charged, since the function decides how long a delivery takes.
     pub(super) fn acquire(
         memory: &Arc<Mutex<DeliveryMemory>>,
+        namespace: &str,
         queued: &QueuedRequest,
     ) -> Option<Self> {
+        let tenant = Tenant::of(namespace);
         let function = queued.function;
         let bytes = delivery_bytes(queued);
 
         let mut locked = memory.lock();
-        let used = locked.used.get(&function).unwrap_or(&0) + bytes;
-        if used > locked.free {
+        let of_tenant = Share::new(locked.free, 0).of(locked.by_tenant.held(&tenant));
+        let of_function = of_tenant.leaving(Headroom::Half, locked.by_function.held(&function));
+        // A function may exceed its share by one request, or a large one might never be delivered.
+        if !of_tenant.admits(bytes) || of_function.free() == 0 {
             return None;
         }
-        locked.used.insert(function, used);
+        locked.by_tenant.add(tenant, bytes);
+        locked.by_function.add(function, bytes);
         locked.free -= bytes;
 
         Some(Self {
             memory: Arc::clone(memory),
+            tenant,
             function,
             bytes,
             request: Vec::new(),
@@ -95,12 +105,8 @@ impl Drop for DeliveryPermit {
     fn drop(&mut self) {
         let mut memory = self.memory.lock();
         memory.free += self.bytes;
-        match memory.used.get_mut(&self.function) {
-            Some(used) if *used > self.bytes => *used -= self.bytes,
-            _ => {
-                memory.used.remove(&self.function);
-            }
-        }
+        memory.by_tenant.remove(&self.tenant, self.bytes);
+        memory.by_function.remove(&self.function, self.bytes);
     }
 }
 
@@ -109,22 +115,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_function_leaves_memory_for_others() {
+    fn a_function_and_a_namespace_leave_memory_for_others() {
         let memory = DeliveryMemory::new(16 * DELIVERY_BYTES);
-        let acquire_all = |function| {
+        let acquire_all = |namespace, function| {
             let queued = QueuedRequest {
                 function,
                 ..QueuedRequest::default()
             };
             Vec::from_iter(std::iter::from_fn(|| {
-                Some(DeliveryPermit::acquire(&memory, &queued)?.attach(b"request"))
+                Some(DeliveryPermit::acquire(&memory, namespace, &queued)?.attach(b"request"))
             }))
         };
 
-        let held = [1, 2, 3].map(acquire_all);
-        assert_eq!(held.each_ref().map(Vec::len), [8, 4, 2]);
+        let held = [1, 2, 3, 4, 5].map(|function| acquire_all("shop", function));
+        assert_eq!(held.each_ref().map(Vec::len), [8, 4, 2, 0, 0]);
+        assert_eq!(acquire_all("blog", 6).len(), 1);
 
         drop(held);
-        assert_eq!(acquire_all(3).len(), 8);
+        assert_eq!(acquire_all("shop", 3).len(), 8);
     }
 }

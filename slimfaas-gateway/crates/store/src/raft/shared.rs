@@ -29,6 +29,7 @@ use crate::state::queue::command::QueueQuota;
 use crate::state::queue::function::FunctionQueue;
 use crate::state::queue::plan::Queue;
 use crate::state::queue::request::PeerRun;
+use crate::state::queue::share::StoreLedger;
 use crate::state::tables::TableError;
 use crate::state::version::VERSION_MAX;
 use crate::status::{MemberStatus, ProblemKind, StoreProblem, UNSET};
@@ -255,6 +256,7 @@ impl DiskActivity {
 #[derive(Default)]
 pub(super) struct QueueCounters {
     pub(super) functions: BTreeMap<FunctionId, FunctionQueue>,
+    pub(super) ledger: StoreLedger,
     pub(super) by_number: BTreeMap<u64, FunctionId>,
     /// Functions whose queue has changed since `Store::take_changed_queues`; `None` if all may
     /// have.
@@ -266,13 +268,18 @@ pub(super) struct QueueCounters {
 impl QueueCounters {
     fn insert(&mut self, number: u64, queue: &FunctionQueue) {
         self.by_number.insert(number, queue.id.clone());
-        self.functions.insert(queue.id.clone(), queue.clone());
+        self.ledger.add(queue);
+        if let Some(former) = self.functions.insert(queue.id.clone(), queue.clone()) {
+            self.ledger.remove(&former);
+        }
         self.mark_changed(&queue.id);
     }
 
     fn remove(&mut self, number: u64) {
-        if let Some(id) = self.by_number.remove(&number) {
-            self.functions.remove(&id);
+        if let Some(id) = self.by_number.remove(&number)
+            && let Some(former) = self.functions.remove(&id)
+        {
+            self.ledger.remove(&former);
             self.mark_changed(&id);
         }
     }

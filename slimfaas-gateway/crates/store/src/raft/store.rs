@@ -28,7 +28,7 @@ use super::state_database::StateImage;
 use super::worker::StoreWorker;
 use crate::budget::REQUEST_BYTES_MAX;
 use crate::filesystem;
-use crate::state::queue::admission;
+use crate::state::queue::admission::StoreUsage;
 use crate::state::queue::command::{Command, QueueQuota, Reply};
 use crate::state::queue::function::FunctionQueue;
 use crate::state::queue::request::PeerRun;
@@ -539,11 +539,14 @@ impl Store {
         Amount { count, bytes }
     }
 
-    /// Returns what a client holds beside the queue of `function`; see [`admission::held_in`].
-    pub fn held_elsewhere(&self, client: ClientId, function: &FunctionId) -> Amount {
+    /// Returns the data that counts against the shares of a client of `function`. Only the largest
+    /// holders of each queue are known here, whereas the state machine knows every client.
+    pub fn usage(&self, function: &FunctionId, client: ClientId) -> StoreUsage {
+        let tenant = client.tenant(&function.namespace);
+        let stored = self.stored();
         let queues = self.shared().queues.lock();
-        let all = queues.functions.values();
-        admission::held_in(all.filter(|queue| queue.id != *function), client)
+        let queue = queues.functions.get(function);
+        StoreUsage::new(stored, &queues.ledger, queue, tenant, client)
     }
 
     /// Returns the limits of the queue that are in force: those that every member can hold.

@@ -70,12 +70,16 @@ tagged! {
         ClientShare = 7,
         /// One client's share of all queues.
         ClientStoreShare = 8,
+        /// One namespace's share of all queues, or of the jobs.
+        NamespaceShare = 9,
+        /// One function's part of that share.
+        FunctionShare = 10,
     }
 }
 
 impl Limit {
     /// All limits, in the order of their tags.
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 11] = [
         Self::FunctionRequests,
         Self::FunctionBytes,
         Self::TotalRequests,
@@ -85,6 +89,8 @@ impl Limit {
         Self::JobSchedules,
         Self::ClientShare,
         Self::ClientStoreShare,
+        Self::NamespaceShare,
+        Self::FunctionShare,
     ];
 
     /// Returns the name that clients see in a rejection.

@@ -1,9 +1,8 @@
-//! Applies [`fair_share`] to the number and the size of stored items, for the queue and the jobs.
+//! The two units in which the queue and the jobs have limits and shares.
 
 use std::ops::{Add, Sub};
 
 use slimfaas_model::codec::record;
-use slimfaas_model::net::client::fair_share;
 
 record! {
     /// A number of stored items, and their size.
@@ -51,15 +50,20 @@ impl Sub for Amount {
     }
 }
 
-/// Returns whether a holder of `held` items may add one where `free` more would fit.
-pub(super) fn admits_another(held: u64, free: u64) -> bool {
-    held < fair_share(free)
+/// One of the two measures of an [`Amount`]. Each has shares of its own.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum AmountUnit {
+    Count,
+    Bytes,
 }
 
-/// Returns whether a client that holds `held` may add an item of `bytes` where `free` is left.
-pub(super) fn admits(held: Amount, free: Amount, bytes: u64) -> bool {
-    let held_bytes_after = held.bytes.saturating_add(bytes);
-    let free_bytes_after = free.bytes.saturating_sub(bytes);
+impl AmountUnit {
+    pub(super) const ALL: [Self; 2] = [Self::Count, Self::Bytes];
 
-    admits_another(held.count, free.count) && held_bytes_after <= fair_share(free_bytes_after)
+    pub(super) fn of(self, amount: Amount) -> u64 {
+        match self {
+            Self::Count => amount.count,
+            Self::Bytes => amount.bytes,
+        }
+    }
 }

@@ -300,7 +300,7 @@ impl Scene {
     }
 
     fn open(&mut self, access: Access, updates: UpdateMode) -> Body {
-        let client = Ipv4Addr::new(192, 0, 2, 1).into();
+        let client = Payer::new(None, Ipv4Addr::new(192, 0, 2, 1).into());
         let response = self.stream.open(client, access, updates).unwrap();
         self.join();
         response.into_body()
@@ -449,7 +449,7 @@ async fn slow_viewer_gets_the_whole_state_once_it_reads_again() {
 #[tokio::test]
 async fn viewers_without_a_token_do_not_displace_others() {
     let mut scene = Scene::new(1);
-    let client = Ipv4Addr::new(192, 0, 2, 9).into();
+    let client = Payer::new(None, Ipv4Addr::new(192, 0, 2, 9).into());
     let mut crowd = Vec::new();
     for _ in 0..100 {
         let opened = scene.stream.open(client, Access::None, UpdateMode::States);

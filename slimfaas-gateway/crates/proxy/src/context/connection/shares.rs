@@ -4,16 +4,25 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use slimfaas_model::net::client::account_of;
+use slimfaas_model::net::client::ClientId;
+use slimfaas_model::share::Share;
 use slimfaas_registry::view::Function;
 
 use super::Connection;
 use crate::client::admission::BudgetHolder;
 use crate::client::shares::{
-    self, ConnectionUsage, CountedRequest, Destination, Evictable, OtherRequests,
+    self, CLIENT_HEADROOM, CountedRequest, DESTINATION_HEADROOM, Destination, Evictable,
+    OtherRequests,
 };
 use crate::context::warnings::SubjectWarnings;
-use crate::rejection::Rejection;
+use crate::rejection::{ConnectionLimit, Rejection};
+
+/// Requests are counted once one part in this many of a limit is in use. Below that, no share can be
+/// exceeded soon, and they take no lock.
+const COUNTED_DIVISOR: u64 = 8;
+
+/// The same for a peer's own synchronous calls, which have no share as a client.
+const OWN_CALLS_COUNTED_DIVISOR: u64 = 4;
 
 /// The guard that counts an admitted request in the shares; `None` if it began under a light load. Boxed to
 /// keep the future of a call small.
@@ -24,8 +33,8 @@ thread_local! {
 }
 
 impl Connection {
-    /// Admits a synchronous call or a tunnel into the shares of its client and its function. The
-    /// function's undelivered events count as calls, since their publishers may be waiting.
+    /// Admits a synchronous call or a tunnel into the shares of its namespace, client and function.
+    /// The function's undelivered events count as calls, since their publishers may be waiting.
     #[inline]
     pub(crate) fn admit_call(
         &self,
@@ -33,7 +42,7 @@ impl Connection {
         client: impl FnOnce() -> IpAddr,
         pending_events: impl FnOnce() -> usize,
     ) -> Result<RequestShare, Rejection> {
-        if self.usage().is_light() && self.has_few_waiting(function) {
+        if self.is_load_below(COUNTED_DIVISOR) && self.has_few_waiting(function) {
             return Ok(None);
         }
         self.count_call_in_shares(function, client(), pending_events)
@@ -46,28 +55,23 @@ impl Connection {
         client: IpAddr,
         pending_events: impl FnOnce() -> usize,
     ) -> Result<RequestShare, Rejection> {
-        let gateway = self.gateway();
-
-        // The peer's own calls have a share only among the waiting ones. Otherwise they take no lock.
-        if client == self.peer.ip() && self.has_few_waiting(function) {
-            if self.admits_function(function, pending_events) {
-                return Ok(None);
-            }
-            gateway.admission.count_refusal();
-            return Err(Rejection::TooManyConnections);
+        if client == self.peer.ip()
+            && self.is_load_below(OWN_CALLS_COUNTED_DIVISOR)
+            && self.has_few_waiting(function)
+        {
+            return Ok(None);
         }
 
-        let (counted, others) = self.count(client, None);
-        let is_within_function_share = || self.admits_function(function, pending_events);
-        if !self.admits(client, others.of_client, is_within_function_share) {
-            gateway.admission.count_refusal();
-            return Err(Rejection::TooManyConnections);
-        }
+        let namespace = Some(&*function.id.namespace);
+        let held = || u64::from(function.live.calls.local_requests()) + pending_events() as u64;
+        let (counted, others) = self
+            .count(client, namespace, None, held)
+            .map_err(Rejection::TooManyConnections)?;
 
         // Calls that wait for a retry must not keep out one that would be sent at once.
         let may_wait = !function.is_serving || function.spec.concurrency.includes_synchronous;
         let waiting = function.live.calls.waiting.get();
-        let limit = gateway.limits.waiting_per_function;
+        let limit = self.gateway().limits.waiting_per_function;
         if may_wait && !shares::admits_waiting(others.of_client, waiting, limit) {
             warn_of_client(client, others.of_client);
             return Err(Rejection::TooManyWaiting { limit });
@@ -75,102 +79,122 @@ impl Connection {
         Ok(Some(Box::new(counted)))
     }
 
-    /// Admits any other request into the shares of its client and its destination.
+    /// Admits any other request into the shares of its namespace, client and destination.
     pub(crate) fn admit_to(
         &self,
         destination: impl FnOnce() -> Destination,
         client: impl FnOnce() -> IpAddr,
     ) -> Result<RequestShare, Rejection> {
-        let usage = self.usage();
-        if usage.is_light() {
+        if self.is_load_below(COUNTED_DIVISOR) {
             return Ok(None);
         }
 
-        let admission = &self.gateway().admission;
-        let client = client();
         let destination = destination();
-        let rejection = overload_rejection(&destination);
-        let (counted, others) = self.count(client, Some(destination));
-
-        let is_within_destination_share =
-            || admission.admits_destination(usage, others.of_destination, self.peer.ip());
-        if !self.admits(client, others.of_client, is_within_destination_share) {
-            admission.count_refusal();
-            return Err(rejection);
+        let namespace = match &destination {
+            Destination::Queue(id) | Destination::LongPoll(id) => Some(&*id.namespace),
+            Destination::Event(_) | Destination::GatewayApi => None,
+        };
+        match self.count(client(), namespace, Some(destination.clone()), || 0) {
+            Ok((counted, _)) => Ok(Some(Box::new(counted))),
+            Err(limit) => Err(overload_rejection(&destination, limit)),
         }
-        Ok(Some(Box::new(counted)))
     }
 
-    /// Returns whether the function's calls and undelivered events are within its share.
-    pub(crate) fn admits_function(
-        &self,
-        function: &Function,
-        pending_events: impl FnOnce() -> usize,
-    ) -> bool {
-        let usage = self.usage();
-        // Counting the events takes a lock, which is needless outside of the headroom.
-        if !usage.is_nearly_full() {
-            return true;
-        }
-
-        let held = u64::from(function.live.calls.local_requests()) + pending_events() as u64;
-        let admission = &self.gateway().admission;
-        admission.admits_destination(usage, held, self.peer.ip())
+    /// Returns whether a subscriber's calls and undelivered events are within its share.
+    pub(crate) fn admits_event(&self, function: &Function, pending_events: usize) -> bool {
+        let held = u64::from(function.live.calls.local_requests()) + pending_events as u64;
+        shares::admits(self.usage(), DESTINATION_HEADROOM, held) || self.is_small_peer()
     }
 
+    /// Counts a request for a function of `namespace`, unless it exceeds a share. `calls` returns
+    /// the requests of the destination that the function counts itself, and may take a lock.
     fn count(
         &self,
-        client: IpAddr,
+        address: IpAddr,
+        namespace: Option<&str>,
         destination: Option<Destination>,
-    ) -> (CountedRequest, OtherRequests) {
-        let evictable: Evictable = if client == self.peer.ip() {
-            None
-        } else {
-            Some(Arc::<BudgetHolder>::clone(self.admitted.holding()))
+        calls: impl FnOnce() -> u64,
+    ) -> Result<(CountedRequest, OtherRequests), ConnectionLimit> {
+        let admission = &self.gateway().admission;
+        let sender = self.gateway().payer(address);
+        let (tenant, client) = match namespace {
+            Some(name) => (sender.calling(name).tenant, sender.client_in(name)),
+            None => (sender.tenant, ClientId::Address(sender.address)),
         };
-        let shares = self.gateway().admission.shares();
-        shares.count(account_of(client), destination, evictable)
+
+        let is_proxied = address != self.peer.ip();
+        let evictable: Evictable = if is_proxied {
+            Some(Arc::<BudgetHolder>::clone(self.admitted.holding()))
+        } else {
+            None
+        };
+        let requests = admission.shares();
+        let (counted, others) = requests.count(tenant, client, destination, evictable);
+
+        let all = self.usage();
+        let of_tenant = admission.of_tenant(all, others.of_tenant + 1);
+        let share = of_tenant.unwrap_or(all);
+        let is_nearly_full = shares::is_nearly_full(share, DESTINATION_HEADROOM);
+
+        // The peer itself has no share as a client: it may be an undeclared ingress, and its
+        // connections are evicted for other peers.
+        if is_proxied {
+            // A client that calls many namespaces must not get a new share in each.
+            let admits = |share| shares::admits(share, CLIENT_HEADROOM, others.of_client);
+            if !admits(share) || !admits(all) {
+                warn_of_client(address, others.of_client);
+                return Err(self.refuse(ConnectionLimit::Client));
+            }
+            if is_nearly_full
+                && let Some(largest) = requests.evict_for(tenant, share, others.of_client)
+            {
+                if CLIENT_WARNINGS.with(|warnings| warnings.is_due(largest)) {
+                    tracing::warn!(client = %largest, "evicting requests of the largest client");
+                }
+                return Ok((counted, others));
+            }
+        }
+
+        if of_tenant.is_some_and(Share::is_exceeded) {
+            return Err(self.refuse(ConnectionLimit::Namespace));
+        }
+        if is_nearly_full
+            && !shares::admits(share, DESTINATION_HEADROOM, others.of_destination + calls())
+            && !self.is_small_peer()
+        {
+            return Err(self.refuse(ConnectionLimit::Destination));
+        }
+        Ok((counted, others))
     }
 
-    /// Returns whether a client that has `held` other requests gets another one, for which one of a
-    /// much larger client may be evicted. The peer itself has no share here: it may be an undeclared
-    /// ingress, and its connections are evicted for other peers.
-    fn admits(
-        &self,
-        client: IpAddr,
-        held: u64,
-        is_within_destination_share: impl FnOnce() -> bool,
-    ) -> bool {
-        if client == self.peer.ip() {
-            return is_within_destination_share();
-        }
+    fn refuse(&self, limit: ConnectionLimit) -> ConnectionLimit {
+        self.gateway().admission.count_refusal();
+        limit
+    }
 
+    /// Peers with few connections are exempt from the share of a destination, so that an attacker
+    /// cannot lock them out.
+    fn is_small_peer(&self) -> bool {
+        let admission = &self.gateway().admission;
+        admission.is_small_peer(self.admitted.client())
+    }
+
+    /// Returns whether less than one part in `divisor` of the budget is in use.
+    #[inline]
+    fn is_load_below(&self, divisor: u64) -> bool {
         let usage = self.usage();
-        if !usage.admits_client(held) {
-            warn_of_client(client, held);
-            return false;
-        }
-
-        let shares = self.gateway().admission.shares();
-        if usage.is_nearly_full()
-            && let Some(largest) = shares.evict_for(held, usage)
-        {
-            if CLIENT_WARNINGS.with(|warnings| warnings.is_due(largest)) {
-                tracing::warn!(client = %largest, "evicting requests of the largest client");
-            }
-            return true;
-        }
-        is_within_destination_share()
+        usage.used() < usage.limit() / divisor
     }
 
     #[inline]
     fn has_few_waiting(&self, function: &Function) -> bool {
         let waiting = function.live.calls.waiting.get();
-        waiting == 0 || shares::are_few_waiting(waiting, self.gateway().limits.waiting_per_function)
+        let limit = self.gateway().limits.waiting_per_function;
+        u64::from(waiting) <= u64::from(limit) / COUNTED_DIVISOR
     }
 
     #[inline]
-    fn usage(&self) -> ConnectionUsage {
+    fn usage(&self) -> Share {
         let gateway = self.gateway();
         let requests = gateway.stats.in_progress.load(Ordering::Relaxed);
         gateway.admission.usage(requests.unsigned_abs())
@@ -179,18 +203,18 @@ impl Connection {
 
 /// Names a client that exceeds its share. The warning about the rejection names only its proxy.
 fn warn_of_client(client: IpAddr, requests: u64) {
-    if CLIENT_WARNINGS.with(|warnings| warnings.is_due(account_of(client))) {
+    if CLIENT_WARNINGS.with(|warnings| warnings.is_due(ClientId::of(client))) {
         tracing::warn!(%client, requests, "client has too many requests in progress");
     }
 }
 
 /// Returns the rejection of a request that exceeds a share. Senders of work back off on a 429.
-fn overload_rejection(destination: &Destination) -> Rejection {
+fn overload_rejection(destination: &Destination, limit: ConnectionLimit) -> Rejection {
     match destination {
-        Destination::Queue(_) => Rejection::TooManyAsyncConnections,
+        Destination::Queue(_) => Rejection::TooManyAsyncConnections(limit),
         Destination::Event(_) => Rejection::EventsFull {
             limit: "share of the connections",
         },
-        Destination::LongPoll(_) | Destination::GatewayApi => Rejection::TooManyConnections,
+        Destination::LongPoll(_) | Destination::GatewayApi => Rejection::TooManyConnections(limit),
     }
 }

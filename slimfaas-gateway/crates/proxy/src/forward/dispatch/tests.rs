@@ -110,7 +110,7 @@ fn gateway(registry: &Arc<Registry>) -> Gateway {
     config.limits.wake_timeout = Some(WAKE_TIMEOUT);
 
     Gateway {
-        admission: Admission::new(100),
+        admission: Admission::new(100, false),
         registry: Arc::clone(registry),
         callers: Arc::new(Inert),
         identities: None,
@@ -141,7 +141,8 @@ async fn connect(gateway: Gateway, drain: drain::Watch) -> Connection {
     let (stream, peer) = listener.accept().await.unwrap();
 
     let activity = ConnectionActivity::accepted(Tick::of(clock::now()));
-    let admitted = gateway.admission.connection(peer.ip(), &activity).unwrap();
+    let payer = gateway.payer(peer.ip());
+    let admitted = gateway.admission.connection(payer, &activity).unwrap();
     let core = Rc::new(Core::new(Arc::new(gateway), 0));
     Connection::new(&core, &stream, peer, local, drain, activity, admitted)
 }

@@ -260,7 +260,8 @@ fn emit_delivery(
     let Some(queued) = plan::queued_request(tables, assignment.id)? else {
         return Ok(());
     };
-    let Some(permit) = DeliveryPermit::acquire(&shared.deliveries, &queued) else {
+    let namespace = &assignment.function.namespace;
+    let Some(permit) = DeliveryPermit::acquire(&shared.deliveries, namespace, &queued) else {
         shared.emit(Effect::Postpone(assignment));
         return Ok(());
     };

@@ -1,20 +1,21 @@
 //! Fair shares of queued runs and of requested schedules, by the same rule as in the queue.
 //!
-//! A job may hold only a part of the limit of all jobs, and a client only a part of what its job
-//! may hold. So the largest holder is rejected first.
+//! A namespace has a share of the limit of all jobs, a job has a share of that, and a client has a
+//! share of its job's. So the largest holder is rejected first.
 
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::net::client::{ClientId, HELD_PER_FREE, fair_share};
+use slimfaas_model::net::client::ClientId;
+use slimfaas_model::share::{Headroom, Share, largest_share};
 
 use crate::state::reply::Limit;
-use crate::state::share::{Amount, admits};
+use crate::state::share::{Amount, AmountUnit};
 
 /// Approximate size in bytes of a run's or schedule's rows, without its spec.
 const ROW_BYTES: u64 = 256;
 
 /// One item counts as at most one part in this many of the limit on bytes. On a small volume, a
 /// large item is therefore neither rejected forever, nor keeps out all others.
-const ITEM_BYTES_DIVISOR: u64 = 4;
+const ITEM_BYTES_DIVISOR: u64 = 5;
 
 /// A queued run or a requested schedule.
 #[derive(Clone, Copy)]
@@ -44,6 +45,7 @@ pub(super) struct ItemLimits {
 pub(super) enum Exceeded {
     Job,
     AllJobs,
+    Namespace,
     Client,
 }
 
@@ -52,6 +54,7 @@ impl Exceeded {
         match self {
             Self::Job => Limit::JobRuns,
             Self::AllJobs => Limit::AllJobRuns,
+            Self::Namespace => Limit::NamespaceShare,
             Self::Client => Limit::ClientShare,
         }
     }
@@ -59,6 +62,7 @@ impl Exceeded {
     pub(super) fn limit_of_schedules(self) -> Limit {
         match self {
             Self::Job | Self::AllJobs => Limit::JobSchedules,
+            Self::Namespace => Limit::NamespaceShare,
             Self::Client => Limit::ClientShare,
         }
     }
@@ -68,7 +72,10 @@ impl Exceeded {
 #[derive(Default)]
 struct JobHoldings {
     total: Amount,
+    /// The items that are charged to the same namespace.
+    of_tenant: Amount,
     of_job: Amount,
+    of_tenant_in_job: Amount,
     /// The client's items of all jobs.
     of_client: Amount,
     of_client_in_job: Amount,
@@ -80,21 +87,26 @@ impl JobHoldings {
         stored: impl Iterator<Item = JobItem<'a>>,
         limits: ItemLimits,
     ) -> Self {
+        let tenant = new.client.tenant(&new.job.namespace);
         let mut holdings = Self::default();
         for item in stored {
             let is_of_job = item.job == new.job;
-            let is_of_client = item.client == new.client;
-            let bytes = item.counted_bytes(limits);
+            let is_of_tenant = item.client.tenant(&item.job.namespace) == tenant;
+            // The gateway stands for the owners of jobs, which differ between namespaces.
+            let is_of_client =
+                item.client == new.client && (is_of_tenant || new.client != ClientId::Gateway);
 
-            holdings.total.add_item(bytes);
-            if is_of_job {
-                holdings.of_job.add_item(bytes);
-            }
-            if is_of_client {
-                holdings.of_client.add_item(bytes);
-            }
-            if is_of_job && is_of_client {
-                holdings.of_client_in_job.add_item(bytes);
+            for (amount, includes_item) in [
+                (&mut holdings.total, true),
+                (&mut holdings.of_tenant, is_of_tenant),
+                (&mut holdings.of_job, is_of_job),
+                (&mut holdings.of_tenant_in_job, is_of_tenant && is_of_job),
+                (&mut holdings.of_client, is_of_client),
+                (&mut holdings.of_client_in_job, is_of_client && is_of_job),
+            ] {
+                if includes_item {
+                    amount.add_item(item.counted_bytes(limits));
+                }
             }
         }
         holdings
@@ -110,42 +122,38 @@ pub(super) fn check_room<'a>(
     let held = JobHoldings::around(new, stored, limits);
     let bytes = new.counted_bytes(limits);
 
-    let free_in_job = u64::from(limits.job_max).saturating_sub(held.of_job.count);
-    if free_in_job == 0 {
+    let in_job = Share::new(limits.job_max.into(), held.of_job.count);
+    if !in_job.admits(1) {
         return Err(Exceeded::Job);
     }
 
-    // External callers may fill three quarters of the bytes, which a private job must not use up.
-    let job_bytes_max = limits.total.bytes - limits.total.bytes / 3;
-    let free_bytes_in_job = job_bytes_max.saturating_sub(held.of_job.bytes);
-    let room_of_job = Amount {
-        count: room(held.of_job.count, held.total.count, limits.total.count),
-        bytes: room(held.of_job.bytes, held.total.bytes, limits.total.bytes).min(free_bytes_in_job),
-    };
-    if room_of_job.count == 0 || room_of_job.bytes < bytes {
-        return Err(Exceeded::AllJobs);
+    for unit in AmountUnit::ALL {
+        let all = Share::new(unit.of(limits.total), unit.of(held.total));
+        let tenant = all.of(unit.of(held.of_tenant));
+        let mut job = tenant.of(unit.of(held.of_tenant_in_job));
+        if unit == AmountUnit::Bytes {
+            // External callers may fill three quarters, which a private job must not use up.
+            job = job.at_most(largest_share(limits.total.bytes) / 3 * 2);
+        }
+        // The room that a client leaves must be enough for large specs.
+        let client = job.leaving(Headroom::Quarter, unit.of(held.of_client));
+
+        for (share, exceeded) in [
+            (all, Exceeded::AllJobs),
+            (tenant, Exceeded::Namespace),
+            (job, Exceeded::AllJobs),
+            (client, Exceeded::Client),
+        ] {
+            if !share.admits(unit.of(Amount { count: 1, bytes })) {
+                return Err(exceeded);
+            }
+        }
     }
 
-    // A client's items count twice, so that the room that it leaves is enough for large specs.
-    let of_client = Amount {
-        count: 2 * held.of_client.count,
-        bytes: 2 * held.of_client.bytes,
-    };
-    let leaves_room_in_job = held.of_client_in_job.count < fair_share(free_in_job);
-    if leaves_room_in_job && admits(of_client, room_of_job, bytes) {
-        Ok(())
-    } else {
-        Err(Exceeded::Client)
+    if !in_job.of(held.of_client_in_job.count).admits(1) {
+        return Err(Exceeded::Client);
     }
-}
-
-/// Returns how much a job that has `held` of the `used` part of `limit` may add, until it holds
-/// [`HELD_PER_FREE`] times what is free.
-fn room(held: u64, used: u64, limit: u64) -> u64 {
-    let free = limit.saturating_sub(used);
-    fair_share(free)
-        .saturating_sub(held)
-        .div_ceil(HELD_PER_FREE + 1)
+    Ok(())
 }
 
 #[cfg(test)]
@@ -180,6 +188,27 @@ mod tests {
 
     fn jobs() -> [FunctionId; 5] {
         ["a", "b", "c", "d", "e"].map(|name| FunctionId::new("demo", name))
+    }
+
+    #[test]
+    fn many_jobs_and_clients_of_one_namespace_leave_room_for_another() {
+        let jobs = jobs();
+        let other = FunctionId::new("blog", "a");
+        for spec_bytes in [2, 30_000] {
+            let mut stored = Vec::new();
+            for job in &jobs {
+                for host in 1..20 {
+                    fill(&mut stored, item(job, host, spec_bytes));
+                }
+            }
+
+            let guest = JobItem {
+                client: "namespace:demo".parse().unwrap(),
+                ..item(&other, 1, 65_536)
+            };
+            assert_eq!(check(&stored, guest), Err(Exceeded::Namespace));
+            assert_eq!(check(&stored, item(&other, 100, 65_536)), Ok(()));
+        }
     }
 
     #[test]

@@ -1,17 +1,18 @@
 //! Decides whether the store has room for a client's new call, and for the response to it.
 //!
-//! Pure. Nobody may hold more than eight times the room that remains free
-//! ([`fair_share`](slimfaas_model::net::client::fair_share)). That one rule applies to a client in
-//! a function's queue, to a function in the store, and to a client in the store. It counts all that
-//! a client holds, since lack of room removes nothing. A gateway applies it before it proposes a
-//! call, and the state machine applies it again.
+//! Pure. A namespace has a [`Share`] of the store. Each function and each client has a share of
+//! that, and a client also has one of a function's queue. All that a client holds counts, since lack
+//! of room removes nothing. A gateway applies the shares before it proposes a call, and the state
+//! machine applies them again.
 
-use slimfaas_model::net::client::ClientId;
+use slimfaas_model::net::client::{ClientId, Tenant};
+use slimfaas_model::share::{Headroom, Share};
 use slimfaas_model::spec::WhenFull;
 
 use crate::state::queue::command::{Limit, QueueQuota};
 use crate::state::queue::function::FunctionQueue;
-use crate::state::queue::share::{self, Amount, QueueHolding};
+use crate::state::queue::share::{Amount, QueueHolding, StoreLedger};
+use crate::state::share::AmountUnit;
 
 /// Maximum size of a kept response body, in a store of any size.
 const RESPONSE_BYTES_MAX: u64 = 16 << 20;
@@ -22,123 +23,135 @@ const QUEUE_BYTES_PER_RESPONSE_BYTE: u64 = 3;
 /// Until a client's first response, each one is expected to take one in this many free bytes.
 const FREE_BYTES_PER_UNKNOWN_BYTE: u64 = 32;
 
-/// A client's responses may take this many times the room that they leave free. Calls start only
-/// while that ratio is expected to stay below one, which leaves room for larger responses.
-const RESPONSE_BYTES_PER_FREE_BYTE: u64 = 3;
-
 /// The stored data, from the view of one client of one function.
 #[derive(Clone, Copy, Debug)]
 pub struct StoreUsage {
     /// The data of all functions.
     pub store: Amount,
+    /// The data of the namespace that is charged for the client's calls.
+    pub tenant: QueueHolding,
     /// The data of the function.
-    pub queue: Amount,
+    pub queue: QueueHolding,
     /// The data of the client in the function's queue.
-    pub client: Amount,
+    pub client: QueueHolding,
+    /// The data of the client in other queues.
+    pub elsewhere: QueueHolding,
     /// The data of the queue's largest holder.
     largest: Amount,
 }
 
 impl StoreUsage {
-    /// Describes a client with this `holding` in `queue`, which may not exist yet.
-    pub fn new(store: Amount, queue: Option<&FunctionQueue>, holding: &QueueHolding) -> Self {
+    /// Describes a client of `queue`, which may not exist yet. The client's data in it counts only
+    /// if it is one of the largest holders.
+    pub(crate) fn new(
+        store: Amount,
+        ledger: &StoreLedger,
+        queue: Option<&FunctionQueue>,
+        tenant: Tenant,
+        client: ClientId,
+    ) -> Self {
         let holders = queue.iter().flat_map(|queue| queue.holders.iter());
         let amounts = holders.map(|(_, holding)| holding.total());
+        let largest = amounts.max_by_key(|amount| amount.bytes);
+        let holding = queue.map(|queue| queue.holders.holding(client));
 
         Self {
             store,
-            queue: queue.map(|queue| queue.held.total()).unwrap_or_default(),
-            client: holding.total(),
-            largest: amounts
-                .max_by_key(|amount| amount.bytes)
-                .unwrap_or_default(),
+            tenant: ledger.tenants.held(&tenant),
+            queue: queue.map(|queue| queue.held).unwrap_or_default(),
+            client: holding.unwrap_or_default(),
+            elsewhere: ledger.clients.held(&client) - holding.unwrap_or_default(),
+            largest: largest.unwrap_or_default(),
         }
     }
 
-    /// Returns the usage after `holding`, which is the client's, has lost all that may be evicted.
+    /// Returns the usage after the client has lost all that may be evicted from the queue.
     #[must_use]
-    pub fn after_eviction(self, holding: &QueueHolding, when_full: WhenFull) -> Self {
-        let evictable = holding.evictable(when_full);
+    pub fn after_eviction(&self, when_full: WhenFull) -> Self {
+        let evictable = self.client.evictable(when_full);
         Self {
-            store: self.store - evictable,
+            store: self.store - evictable.total(),
+            tenant: self.tenant - evictable,
             queue: self.queue - evictable,
             client: self.client - evictable,
-            ..self
+            ..*self
         }
     }
 
-    /// Returns the room that the function has left.
-    pub(super) fn free(&self, limits: &QueueQuota) -> Amount {
-        let in_store = limits.of_store() - self.store;
-        let in_queue = limits.of_function() - self.queue;
-        Amount {
-            count: in_store.count.min(in_queue.count),
-            bytes: in_store.bytes.min(in_queue.bytes),
+    fn of_tenant(&self, limits: &QueueQuota, unit: AmountUnit) -> Share {
+        let store = Share::new(unit.of(limits.of_store()), unit.of(self.store));
+        store.of(unit.of(self.tenant.total()))
+    }
+
+    /// Returns the room that the clients of the function divide.
+    pub(super) fn of_queue(&self, limits: &QueueQuota, unit: AmountUnit) -> Share {
+        let held = unit.of(self.queue.total());
+        let available = held + self.of_tenant(limits, unit).free();
+        Share::new(unit.of(limits.of_function()), held).at_most(available)
+    }
+
+    fn of_client(&self, limits: &QueueQuota, unit: AmountUnit) -> Share {
+        self.of_queue(limits, unit).of(unit.of(self.client.total()))
+    }
+
+    /// Returns the limit that a new call of `bytes` would exceed, or `None` if it fits.
+    pub fn limit_reached(&self, limits: &QueueQuota, bytes: u64) -> Option<Limit> {
+        for unit in AmountUnit::ALL {
+            let (amount, queue_limit, store_limit) = match unit {
+                AmountUnit::Count => (1, Limit::FunctionRequests, Limit::TotalRequests),
+                AmountUnit::Bytes => (bytes, Limit::FunctionBytes, Limit::TotalBytes),
+            };
+            let tenant = self.of_tenant(limits, unit);
+            let queue = self.queue.total();
+            let client = self.client.total() + self.elsewhere.total();
+            // The largest holder is limited as a client, and must not close its function to others.
+            let function = queue - self.largest;
+
+            let rooms = [
+                (queue_limit, unit.of(limits.of_function() - queue)),
+                (store_limit, unit.of(limits.of_store() - self.store)),
+                (Limit::NamespaceShare, tenant.free()),
+                (Limit::ClientShare, self.of_client(limits, unit).free()),
+                (Limit::ClientStoreShare, tenant.of(unit.of(client)).free()),
+                (Limit::FunctionShare, tenant.of(unit.of(function)).free()),
+            ];
+            if let Some((limit, _)) = rooms.into_iter().find(|(_, free)| amount > *free) {
+                return Some(limit);
+            }
         }
-    }
-}
-
-/// Returns the limit that a new call of `bytes` would exceed, or `None` if it fits. `elsewhere`
-/// returns the client's data in other queues, which is only needed while the store is nearly full.
-pub fn limit_reached(
-    limits: &QueueQuota,
-    usage: StoreUsage,
-    bytes: u64,
-    elsewhere: impl FnOnce() -> Amount,
-) -> Option<Limit> {
-    let free_in_queue = limits.of_function() - usage.queue;
-    if free_in_queue.count == 0 {
-        return Some(Limit::FunctionRequests);
-    }
-    if bytes > free_in_queue.bytes {
-        return Some(Limit::FunctionBytes);
+        None
     }
 
-    // The largest holder is limited as a client, and must not close its function to the others.
-    let free_in_store = limits.of_store() - usage.store;
-    let of_function = usage.queue - usage.largest;
-    if !share::admits(of_function, free_in_store, bytes) {
-        return if share::admits_another(of_function.count, free_in_store.count) {
-            Some(Limit::TotalBytes)
+    /// Returns whether the function's own limit leaves less room than the namespace's share. Of the
+    /// number and the bytes, the one with the smaller part of that limit left decides.
+    pub fn is_queue_fuller_than_tenant(&self, limits: &QueueQuota) -> bool {
+        let free = |unit| u128::from(self.of_queue(limits, unit).free());
+        let is_count_scarcer = free(AmountUnit::Count) * u128::from(limits.function_bytes)
+            < free(AmountUnit::Bytes) * u128::from(limits.function_requests);
+        let unit = if is_count_scarcer {
+            AmountUnit::Count
         } else {
-            Some(Limit::TotalRequests)
+            AmountUnit::Bytes
         };
+
+        unit.of(limits.of_function() - self.queue.total()) <= self.of_tenant(limits, unit).free()
     }
 
-    if !share::admits(usage.client, usage.free(limits), bytes) {
-        return Some(Limit::ClientShare);
+    /// Returns how much of its share of the queue the client uses, from 0 to about 1.
+    pub fn client_share_used(&self, limits: &QueueQuota) -> f64 {
+        used_ratio(|unit| self.of_client(limits, unit))
     }
 
-    let is_nearly_full = !share::admits(usage.store, free_in_store, bytes);
-    if is_nearly_full && !share::admits(usage.client + elsewhere(), free_in_store, bytes) {
-        return Some(Limit::ClientStoreShare);
+    /// Returns how much of its share of the store the namespace uses, from 0 to about 1.
+    pub fn tenant_share_used(&self, limits: &QueueQuota) -> f64 {
+        used_ratio(|unit| self.of_tenant(limits, unit))
     }
-    None
 }
 
-/// Returns the data of a client in those `queues` of which it is one of the largest holders.
-pub fn held_in<'a>(queues: impl Iterator<Item = &'a FunctionQueue>, client: ClientId) -> Amount {
-    let amounts = queues.map(|queue| queue.holders.holding(client).total());
-    amounts.fold(Amount::default(), |sum, amount| sum + amount)
-}
-
-/// Returns how much of its share the largest holder of a queue uses, from 0 to about 1. `store` is
-/// the data of all functions.
 #[expect(clippy::cast_precision_loss, reason = "the ratio is for a metric")]
-pub fn largest_share_used(limits: &QueueQuota, store: Amount, queue: &FunctionQueue) -> f64 {
-    let mut largest: f64 = 0.0;
-    for (_, holding) in queue.holders.iter() {
-        let usage = StoreUsage::new(store, Some(queue), holding);
-        let usage = usage.after_eviction(holding, WhenFull::Reject);
-        let held = usage.client;
-        let room = held + usage.free(limits);
-
-        for (held, room) in [(held.bytes, room.bytes), (held.count, room.count)] {
-            let share = share::largest_share(room).max(1);
-            largest = largest.max(held as f64 / share as f64);
-        }
-    }
-    largest
+fn used_ratio(share_in: impl Fn(AmountUnit) -> Share) -> f64 {
+    let ratio = |share: Share| share.used() as f64 / share.limit().max(1) as f64;
+    ratio(share_in(AmountUnit::Count)).max(ratio(share_in(AmountUnit::Bytes)))
 }
 
 /// Returns the size of the largest response body that a result or a callback keeps.
@@ -168,12 +181,17 @@ impl ResponseRoom {
         if calls == 1 && self.held_bytes == 0 {
             return self.may_keep(bytes);
         }
-        self.held_bytes.saturating_add(bytes) <= self.free_bytes.saturating_sub(bytes)
+        // The larger headroom leaves a margin for responses that exceed the expectation.
+        self.admits(Headroom::Half, bytes)
     }
 
     /// Returns whether there is room for a response that has arrived.
     pub(super) fn may_keep(self, bytes: u64) -> bool {
-        let free_bytes_after = self.free_bytes.saturating_sub(bytes);
-        self.held_bytes + bytes <= free_bytes_after.saturating_mul(RESPONSE_BYTES_PER_FREE_BYTE)
+        self.admits(Headroom::Quarter, bytes)
+    }
+
+    fn admits(self, headroom: Headroom, bytes: u64) -> bool {
+        let share = Share::new(self.free_bytes, 0).leaving(headroom, self.held_bytes);
+        !share.is_exceeded() && share.admits(bytes)
     }
 }

@@ -36,7 +36,7 @@ use crate::state::queue::command::{
 use crate::state::queue::flow::{Flow, FlowId};
 use crate::state::queue::function::FunctionQueue;
 use crate::state::queue::request::{AttemptEnd, QueuedRequest, RequestPhase};
-use crate::state::queue::share::{Amount, QueueHolding};
+use crate::state::queue::share::{Amount, QueueHolding, StoreLedger};
 use crate::state::tables::{Result, StateTable, TableError, TableReader, Tables, decode, pair};
 use crate::state::version::VERSION_FIRST;
 
@@ -75,6 +75,7 @@ pub(crate) struct Queue {
     version: Option<u32>,
     functions: BTreeMap<u64, FunctionQueue>,
     numbers: BTreeMap<FunctionId, u64>,
+    ledger: StoreLedger,
     peers: BTreeMap<u64, peers::DeliveryPeer>,
     /// Functions changed since the last `save`.
     changed_functions: BTreeSet<u64>,
@@ -137,6 +138,7 @@ impl Queue {
             let function: FunctionQueue = decode(StateTable::Functions, &key, value)?;
             let number = first_number(StateTable::Functions, &key)?;
             queue.numbers.insert(function.id.clone(), number);
+            queue.ledger.add(&function);
             queue.functions.insert(number, function);
         }
 

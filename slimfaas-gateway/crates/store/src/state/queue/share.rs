@@ -1,16 +1,18 @@
-//! The account of what a client holds in a function's queue, by which
+//! The accounts of what clients and namespaces hold in the queues, by which
 //! [`admission`](super::admission) shares the store.
 
 use std::cmp::Reverse;
+use std::ops::{Add, Sub};
 
 use slimfaas_model::codec::{record, tagged};
-use slimfaas_model::net::client::{ClientId, HELD_PER_FREE};
+use slimfaas_model::net::client::{ClientId, Tenant};
+use slimfaas_model::share::Tally;
 use slimfaas_model::spec::WhenFull;
 
+use crate::state::queue::function::FunctionQueue;
 use crate::state::queue::request::{QueuedRequest, RequestPhase};
 
 pub use crate::state::share::Amount;
-pub(super) use crate::state::share::{admits, admits_another};
 
 /// Number of a function's largest holders that every gateway has in memory.
 const HOLDERS_KEPT: usize = 4;
@@ -82,13 +84,13 @@ impl QueueHolding {
         self.unread_results + self.read_results
     }
 
-    /// Returns the part of [`Self::total`] that may be evicted.
-    pub(super) fn evictable(mut self, when_full: WhenFull) -> Amount {
+    /// Returns the part that may be evicted.
+    pub(super) fn evictable(mut self, when_full: WhenFull) -> Self {
         let mut evictable = Self::default();
         for &kind in FinishedKind::evictable(when_full) {
             *evictable.of_kind(kind) = *self.of_kind(kind);
         }
-        evictable.total()
+        evictable
     }
 
     pub(super) fn of_kind(&mut self, kind: FinishedKind) -> &mut Amount {
@@ -116,6 +118,34 @@ impl QueueHolding {
         if queued.is_callback() {
             change(&mut self.callbacks, queued.bytes);
         }
+    }
+
+    fn combine(self, other: Self, operation: impl Fn(Amount, Amount) -> Amount) -> Self {
+        Self {
+            pending: operation(self.pending, other.pending),
+            deferred: operation(self.deferred, other.deferred),
+            dead_letters: operation(self.dead_letters, other.dead_letters),
+            keys: operation(self.keys, other.keys),
+            unread_results: operation(self.unread_results, other.unread_results),
+            read_results: operation(self.read_results, other.read_results),
+            callbacks: operation(self.callbacks, other.callbacks),
+        }
+    }
+}
+
+impl Add for QueueHolding {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        self.combine(other, Amount::add)
+    }
+}
+
+impl Sub for QueueHolding {
+    type Output = Self;
+
+    fn sub(self, other: Self) -> Self {
+        self.combine(other, Amount::sub)
     }
 }
 
@@ -156,7 +186,41 @@ impl LargestHolders {
     }
 }
 
-/// Returns the most that one holder can have under `limit`.
-pub fn largest_share(limit: u64) -> u64 {
-    limit - limit.div_ceil(HELD_PER_FREE + 1)
+/// The data of each namespace and client in all queues. It follows from the [`FunctionQueue`]s, so
+/// it is not stored. A client counts only where it is among the [`LargestHolders`]; the rest of a
+/// queue is charged to the function's namespace.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct StoreLedger {
+    pub(super) tenants: Tally<Tenant, QueueHolding>,
+    /// Lacks [`ClientId::Gateway`], which stands for the schedules of all namespaces.
+    pub(super) clients: Tally<ClientId, QueueHolding>,
+}
+
+impl StoreLedger {
+    pub(crate) fn add(&mut self, queue: &FunctionQueue) {
+        let mut rest = queue.held;
+        for &(client, holding) in queue.holders.iter() {
+            if client != ClientId::Gateway {
+                self.clients.add(client, holding);
+            }
+            if let ClientId::Tenant(tenant) = client {
+                self.tenants.add(tenant, holding);
+                rest = rest - holding;
+            }
+        }
+        self.tenants.add(Tenant::of(&queue.id.namespace), rest);
+    }
+
+    /// Removes a queue that has not changed since it was added.
+    pub(crate) fn remove(&mut self, queue: &FunctionQueue) {
+        let mut rest = queue.held;
+        for &(client, holding) in queue.holders.iter() {
+            self.clients.remove(&client, holding);
+            if let ClientId::Tenant(tenant) = client {
+                self.tenants.remove(&tenant, holding);
+                rest = rest - holding;
+            }
+        }
+        self.tenants.remove(&Tenant::of(&queue.id.namespace), rest);
+    }
 }

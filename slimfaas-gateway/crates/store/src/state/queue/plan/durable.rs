@@ -63,7 +63,7 @@ impl Queue {
         }
 
         let bytes = durable_bytes(&enqueue, &options);
-        if let Some(callback) = self.empty_callback(enqueue.client, &options)
+        if let Some(callback) = self.empty_callback(&enqueue.function, enqueue.client, &options)
             && let Some(limit) = self.limit_reached(txn.tables, callback)?
         {
             return self.refuse(&enqueue.function, limit);
@@ -175,8 +175,14 @@ impl Queue {
 
     /// Describes the callback of a call without a body, if the call has one. Its room is checked in
     /// advance, since it cannot be rejected when the call ends.
-    fn empty_callback(&self, client: ClientId, options: &CallOptions) -> Option<NewItem> {
+    fn empty_callback(
+        &self,
+        source: &FunctionId,
+        client: ClientId,
+        options: &CallOptions,
+    ) -> Option<NewItem> {
         let callback = options.callback.as_ref()?;
+        let client = client.passed_on(source, &callback.queue);
         Some(NewItem {
             when_full: callback.policy.when_full,
             ..self.new_item(&callback.queue, client, REQUEST_OVERHEAD_BYTES)
@@ -506,11 +512,11 @@ impl Queue {
         if queued.is_dead() {
             return Ok(Reply::Stale);
         }
+        let function = self.function_mut(queued.function)?.id.clone();
         if let Some(extras) = &queued.extras
-            && let Some(callback) = self.empty_callback(queued.client, &extras.options)
+            && let Some(callback) = self.empty_callback(&function, queued.client, &extras.options)
             && let Some(limit) = self.make_room(txn, callback)?
         {
-            let function = self.function_mut(queued.function)?.id.clone();
             return self.refuse(&function, limit);
         }
 
@@ -857,12 +863,12 @@ fn callback_request(
     };
     Enqueue {
         id,
+        client: end.queued.client.passed_on(function, &callback.queue),
         function: callback.queue,
         policy: callback.policy,
         request,
         position,
         body_file,
-        client: end.queued.client,
     }
 }
 

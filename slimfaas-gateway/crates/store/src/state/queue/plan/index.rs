@@ -121,9 +121,13 @@ impl Queue {
         change(holding);
         let holding = *holding;
 
+        let mut ledger = std::mem::take(&mut self.ledger);
         let queue = self.function_mut(function)?;
+        ledger.remove(queue);
         change(&mut queue.held);
         queue.holders.update(client, holding);
+        ledger.add(queue);
+        self.ledger = ledger;
         Ok(())
     }
 

@@ -1,17 +1,17 @@
-//! Applies [`admission`] to new calls, and to the responses that results and callbacks keep.
+//! Applies [`admission`](crate::state::queue::admission) to new calls, and to the responses that results and callbacks keep.
 
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::net::client::ClientId;
+use slimfaas_model::net::client::{ClientId, Tenant};
 use slimfaas_model::spec::WhenFull;
 
 use super::{Queue, REQUEST_OVERHEAD_BYTES, Txn};
-use crate::state::queue::admission::{self, ResponseRoom, StoreUsage};
+use crate::state::queue::admission::{ResponseRoom, StoreUsage};
 use crate::state::queue::call::{CallResponse, ResponseReceiver};
 use crate::state::queue::command::{Enqueue, Limit};
 use crate::state::queue::flow::FlowId;
-use crate::state::queue::function::FunctionQueue;
 use crate::state::queue::request::QueuedRequest;
-use crate::state::queue::share::{Amount, FinishedKind, QueueHolding};
+use crate::state::queue::share::Amount;
+use crate::state::share::AmountUnit;
 use crate::state::tables::{Result, TableReader, Tables};
 
 /// Something that a client wants to store in a function's queue.
@@ -19,6 +19,7 @@ use crate::state::tables::{Result, TableReader, Tables};
 pub(super) struct NewItem {
     /// The number of the function, unless it has no queue yet.
     pub(super) function: Option<u64>,
+    pub(super) tenant: Tenant,
     pub(super) client: ClientId,
     pub(super) bytes: u64,
     pub(super) when_full: WhenFull,
@@ -39,6 +40,7 @@ impl Queue {
     pub(super) fn new_item(&self, function: &FunctionId, client: ClientId, bytes: u64) -> NewItem {
         NewItem {
             function: self.number_of(function),
+            tenant: client.tenant(&function.namespace),
             client,
             bytes,
             when_full: WhenFull::Reject,
@@ -52,8 +54,8 @@ impl Queue {
         tables: &impl TableReader,
         item: NewItem,
     ) -> Result<Option<Limit>> {
-        let (usage, holding) = self.usage(tables, item.function, item.client)?;
-        Ok(self.check(usage.after_eviction(&holding, item.when_full), item))
+        let usage = self.usage(tables, item)?;
+        Ok(self.check(&usage.after_eviction(item.when_full), item))
     }
 
     /// Evicts data of an item's client until the item fits. Returns the limit that it exceeds
@@ -64,13 +66,13 @@ impl Queue {
         item: NewItem,
     ) -> Result<Option<Limit>> {
         loop {
-            let (usage, holding) = self.usage(txn.tables, item.function, item.client)?;
-            let Some(limit) = self.check(usage, item) else {
+            let usage = self.usage(txn.tables, item)?;
+            let Some(limit) = self.check(&usage, item) else {
                 return Ok(None);
             };
 
-            let least_usage = usage.after_eviction(&holding, item.when_full);
-            if let Some(limit) = self.check(least_usage, item) {
+            let least_usage = usage.after_eviction(item.when_full);
+            if let Some(limit) = self.check(&least_usage, item) {
                 return Ok(Some(limit));
             }
             let Some(function) = item.function else {
@@ -82,31 +84,21 @@ impl Queue {
         }
     }
 
-    fn check(&self, mut usage: StoreUsage, item: NewItem) -> Option<Limit> {
-        usage.store = usage.store + item.siblings;
-        let elsewhere =
-            || item.siblings + admission::held_in(self.other_queues(item.function), item.client);
-        admission::limit_reached(&self.meta.limits, usage, item.bytes, elsewhere)
+    fn check(&self, usage: &StoreUsage, item: NewItem) -> Option<Limit> {
+        usage.limit_reached(&self.meta.limits, item.bytes)
     }
 
-    fn other_queues(&self, function: Option<u64>) -> impl Iterator<Item = &FunctionQueue> {
-        let queues = self.functions.iter();
-        let others = queues.filter(move |(number, _)| Some(**number) != function);
-        others.map(|(_, queue)| queue)
-    }
+    fn usage(&mut self, tables: &impl TableReader, item: NewItem) -> Result<StoreUsage> {
+        let queue = item.function.and_then(|number| self.functions.get(&number));
+        let stored = self.stored() + item.siblings;
 
-    fn usage(
-        &mut self,
-        tables: &impl TableReader,
-        function: Option<u64>,
-        client: ClientId,
-    ) -> Result<(StoreUsage, QueueHolding)> {
-        let holding = match function {
-            Some(number) => *self.holdings.get_mut(tables, (number, client))?,
-            None => QueueHolding::default(),
-        };
-        let queue = function.and_then(|number| self.function_by_number(number));
-        Ok((StoreUsage::new(self.stored(), queue, &holding), holding))
+        let mut usage = StoreUsage::new(stored, &self.ledger, queue, item.tenant, item.client);
+        usage.tenant.pending = usage.tenant.pending + item.siblings;
+        usage.elsewhere.pending = usage.elsewhere.pending + item.siblings;
+        if let Some(number) = item.function {
+            usage.client = *self.holdings.get_mut(tables, (number, item.client))?;
+        }
+        Ok(usage)
     }
 }
 
@@ -221,10 +213,11 @@ impl Queue {
             if !self.fits(txn.tables, response, Eviction::Assumed)? {
                 return Ok(false);
             }
-            let Some(function) = self.receiving_queue(queued, receiver) else {
+            let copy = self.empty_copy(queued, receiver)?;
+            let Some(function) = copy.function else {
                 return Ok(false);
             };
-            if !self.evict_one(txn, function, queued.client, when_full(queued, receiver))? {
+            if !self.evict_one(txn, function, copy.client, copy.when_full)? {
                 return Ok(false);
             }
         }
@@ -248,7 +241,7 @@ impl Queue {
         }
 
         let mut room = self.response_room(tables, queued, receiver, eviction)?;
-        if self.receiving_queue(queued, receiver) == Some(queued.function) {
+        if self.empty_copy(queued, receiver)?.function == Some(queued.function) {
             room.free_bytes = match call {
                 CallStage::Succeeding => room.free_bytes + queued.bytes,
                 CallStage::Deleted => room.free_bytes,
@@ -266,29 +259,21 @@ impl Queue {
         receiver: ResponseReceiver,
         eviction: Eviction,
     ) -> Result<ResponseRoom> {
-        let function = self.receiving_queue(queued, receiver);
-        let (mut usage, mut holding) = self.usage(tables, function, queued.client)?;
+        let copy = self.empty_copy(queued, receiver)?;
+        let mut usage = self.usage(tables, copy)?;
         if eviction == Eviction::Assumed {
-            let when_full = when_full(queued, receiver);
-            usage = usage.after_eviction(&holding, when_full);
-            for &kind in FinishedKind::evictable(when_full) {
-                *holding.of_kind(kind) = Amount::default();
-            }
+            usage = usage.after_eviction(copy.when_full);
         }
 
         let mut held_bytes = match receiver {
-            ResponseReceiver::Result => holding.results().bytes,
-            ResponseReceiver::Callback => holding.callbacks.bytes,
+            ResponseReceiver::Result => usage.client.results().bytes,
+            ResponseReceiver::Callback => usage.client.callbacks.bytes,
         };
-        let free_bytes = usage.free(&self.meta.limits).bytes;
+        let free_bytes = usage.of_queue(&self.meta.limits, AmountUnit::Bytes).free();
 
         // Otherwise a client could take most of the store's last room once for each function.
-        let is_store_fuller = usage.queue.bytes + free_bytes < self.meta.limits.function_bytes;
-        if is_store_fuller {
-            for queue in self.other_queues(function) {
-                let elsewhere = queue.holders.holding(queued.client);
-                held_bytes += elsewhere.unread_results.bytes + elsewhere.callbacks.bytes;
-            }
+        if usage.queue.total().bytes + free_bytes < self.meta.limits.function_bytes {
+            held_bytes += usage.elsewhere.unread_results.bytes + usage.elsewhere.callbacks.bytes;
         }
         Ok(ResponseRoom {
             held_bytes,
@@ -296,15 +281,25 @@ impl Queue {
         })
     }
 
-    /// Returns the number of the queue that stores a receiver's copy of a response, if it exists.
-    fn receiving_queue(&self, queued: &QueuedRequest, receiver: ResponseReceiver) -> Option<u64> {
-        match receiver {
-            ResponseReceiver::Result => Some(queued.function),
-            ResponseReceiver::Callback => {
-                let callback = queued.extras.as_ref()?.options.callback.as_ref()?;
-                self.number_of(&callback.queue)
-            }
-        }
+    /// Describes a receiver's copy of a response, without its size. It has the policy of the queue
+    /// that stores it, since the policy of one function never evicts from the queue of another.
+    fn empty_copy(
+        &mut self,
+        queued: &QueuedRequest,
+        receiver: ResponseReceiver,
+    ) -> Result<NewItem> {
+        let source = self.function_mut(queued.function)?.id.clone();
+        let extras = queued.extras.as_ref();
+        let callback = extras.and_then(|extras| extras.options.callback.as_ref());
+
+        let (queue, policy) = match (receiver, callback) {
+            (ResponseReceiver::Callback, Some(callback)) => (&callback.queue, &callback.policy),
+            _ => (&source, &queued.policy),
+        };
+        Ok(NewItem {
+            when_full: policy.when_full,
+            ..self.new_item(queue, queued.client.passed_on(&source, queue), 0)
+        })
     }
 }
 
@@ -320,18 +315,6 @@ enum Eviction {
 fn receivers(queued: &QueuedRequest) -> impl Iterator<Item = ResponseReceiver> {
     let all = ResponseReceiver::ALL.into_iter();
     all.filter(|receiver| queued.has_receiver(*receiver))
-}
-
-/// Returns the policy of the queue that stores a receiver's copy of a response. The policy of one
-/// function never evicts from the queue of another.
-fn when_full(queued: &QueuedRequest, receiver: ResponseReceiver) -> WhenFull {
-    let extras = queued.extras.as_ref();
-    let callback = extras.and_then(|extras| extras.options.callback.as_ref());
-
-    match (receiver, callback) {
-        (ResponseReceiver::Callback, Some(callback)) => callback.policy.when_full,
-        _ => queued.policy.when_full,
-    }
 }
 
 /// Returns whether a call that succeeds frees the room that a response of `bytes` takes. A callback

@@ -478,14 +478,17 @@ impl Model {
         let in_queue = of_function.count() as u64;
         let free_in_queue = self.limits.function_requests.saturating_sub(in_queue);
         let free_in_store = self.limits.total_requests.saturating_sub(in_store);
+        let free_in_namespace = free_in_store.saturating_sub(self.limits.total_requests / 9);
 
         if free_in_queue == 0 {
             Some(Limit::FunctionRequests)
         } else if free_in_store == 0 {
             Some(Limit::TotalRequests)
-        } else if in_queue >= 8 * free_in_queue.min(free_in_store) {
+        } else if free_in_namespace == 0 {
+            Some(Limit::NamespaceShare)
+        } else if in_queue >= 8 * free_in_queue.min(free_in_namespace) {
             Some(Limit::ClientShare)
-        } else if in_store >= 8 * free_in_store {
+        } else if in_store >= 8 * free_in_namespace {
             Some(Limit::ClientStoreShare)
         } else {
             None

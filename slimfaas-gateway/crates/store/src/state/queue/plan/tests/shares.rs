@@ -4,6 +4,7 @@ use std::net::Ipv4Addr;
 
 use slimfaas_model::function::StoredPart;
 use slimfaas_model::queue::call::CallSecret;
+use slimfaas_model::share::largest_share;
 use slimfaas_model::spec::WhenFull;
 
 use super::*;
@@ -12,7 +13,6 @@ use crate::state::queue::call::{
     ResponseContent, ResultRetention, Start,
 };
 use crate::state::queue::command::NewCall;
-use crate::state::queue::share::largest_share;
 
 const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
@@ -20,6 +20,8 @@ const DAY_MS: u64 = 24 * 3600 * 1000;
 
 const ATTACKER: u32 = 1;
 const HONEST: u32 = 2;
+/// The pods of the namespace `blog`, as a client of other namespaces.
+const BLOG: u32 = 0;
 
 /// The options of a call, and the response of its function.
 #[derive(Clone, Copy, Debug)]
@@ -46,7 +48,26 @@ struct Store {
     when_full: WhenFull,
 }
 
+/// Parses `namespace/name`, or a name in the namespace of the other tests.
+fn function(name: &str) -> FunctionId {
+    match name.split_once('/') {
+        Some((namespace, name)) => FunctionId::new(namespace, name),
+        None => super::function(name),
+    }
+}
+
+fn budget(name: &str, slots: u32) -> Command {
+    Command::Capacity {
+        function: function(name),
+        slots,
+        interval_us: 0,
+    }
+}
+
 fn client(number: u32) -> ClientId {
+    if number == BLOG {
+        return "namespace:blog".parse().unwrap();
+    }
     ClientId::of(Ipv4Addr::from_bits(number).into())
 }
 
@@ -489,8 +510,8 @@ fn the_copies_of_an_event_count_together_against_the_share_of_the_store() {
         call: 4,
         limit: Limit::ClientStoreShare,
     };
-    assert_eq!(event(26 * MIB), refusal);
-    assert_eq!(event(25 * MIB), changed_all(5));
+    assert_eq!(event(21 * MIB), refusal);
+    assert_eq!(event(20 * MIB), changed_all(5));
 }
 
 #[test]
@@ -512,8 +533,43 @@ fn functions_with_many_clients_leave_room_to_others() {
     }
 
     let held = ["f0", "f1"].map(|name| store.machine.of(name).held.total().bytes / MIB);
-    assert_eq!(held, [127, 114]);
+    assert_eq!(held, [127, 88]);
     store.assert_open("g");
+}
+
+#[test]
+fn many_functions_and_clients_of_one_namespace_leave_room_to_another() {
+    let mut store = Store::new(256 * MIB);
+    for pod in 100..120 {
+        store.fill(pod, &format!("blog/f{pod}"), Call::Hanging);
+    }
+
+    assert_eq!(store.machine.total_bytes() / MIB, 227);
+    for (sender, name) in [(200, "blog/new"), (BLOG, "f")] {
+        let more = store.send(sender, name, KIB, Call::Hanging);
+        assert_eq!(more, Err(Limit::NamespaceShare), "{name}");
+    }
+    store.send(HONEST, "f", 20 * MIB, Call::Hanging).unwrap();
+    store.assert_open("f");
+}
+
+#[test]
+fn callbacks_to_another_namespace_are_charged_to_their_source() {
+    let mut store = Store::new(256 * MIB);
+    store.machine.apply(0, budget("blog/f", u32::MAX));
+    for pod in 100..400 {
+        let enqueue = store.request(pod, "blog/f", 0);
+        let id = enqueue.id;
+        let mut options = Box::new(store.options(id, "blog/f", Call::CalledBack(0)));
+        options.callback.as_mut().unwrap().queue = function("f");
+        store.propose(Command::Submit { enqueue, options });
+        store.answer(id, 200, MIB);
+    }
+
+    let queue = store.machine.of("f");
+    assert!(queue.pending() > 50);
+    assert_eq!(queue.holders.holding(client(BLOG)), queue.held);
+    store.assert_open("f");
 }
 
 #[test]
@@ -748,6 +804,31 @@ fn any_call() -> impl Strategy<Value = Call> {
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
+
+    #[test]
+    fn no_calls_of_one_namespace_harm_another(
+        attack in prop::collection::vec(
+            (
+                prop::sample::select(vec!["blog/a", "blog/b", "blog/c", "blog/d", "f", "g"]),
+                100..120_u32,
+                prop_oneof![size(), 0..128 * MIB],
+                any_call(),
+            ),
+            1..300,
+        ),
+    ) {
+        let mut store = Store::new(256 * MIB);
+        for (name, pod, bytes, call) in attack {
+            let sender = if name.starts_with("blog/") { pod } else { BLOG };
+            // The attacker is often rejected.
+            let _ = store.send(sender, name, bytes, call);
+            check_accounts(&store.machine);
+        }
+
+        store.assert_open("f");
+        store.assert_open("g");
+        prop_assert!(store.send(HONEST, "h", 16 * MIB, Call::Hanging).is_ok());
+    }
 
     #[test]
     fn no_calls_of_one_client_harm_another(

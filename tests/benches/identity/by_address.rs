@@ -123,6 +123,7 @@ async fn connect() -> Result<Arc<KubeOrchestrator>> {
         service_ports: None,
         release_percent: 0,
         configured_jobs: Vec::new(),
+        memory_limit: None,
     };
     Ok(KubeOrchestrator::connect(options, Registry::new(NAMESPACE)).await?)
 }

@@ -169,6 +169,17 @@ impl<K> Api<K> {
         }
     }
 
+    /// Addresses the objects of the same kind in one namespace.
+    #[must_use]
+    pub fn within(&self, namespace: &str) -> Self {
+        let collection = &self.collection;
+        Self::new(
+            collection.client.clone(),
+            Some(namespace),
+            collection.resource.clone(),
+        )
+    }
+
     /// Like [`Api::watch`], but receives only the metadata of the objects.
     pub fn watch_metadata(
         &self,

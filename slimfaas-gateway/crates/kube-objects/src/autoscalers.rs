@@ -44,32 +44,41 @@ impl AutoscalerFacts {
     }
 }
 
-/// The known autoscalers, by their UIDs.
+/// The known autoscalers.
 #[derive(Default)]
-pub struct Autoscalers(BTreeMap<Uid, AutoscalerFacts>);
+pub struct Autoscalers {
+    targets: BTreeMap<Uid, PodOwner>,
+    by_target: BTreeMap<(PodOwner, Uid), Arc<Autoscaler>>,
+}
 
 impl Autoscalers {
     /// Stores an autoscaler and returns the workloads whose autoscaler may have changed.
     pub fn put(&mut self, facts: AutoscalerFacts) -> Vec<PodOwner> {
-        let target = facts.target.clone();
-        match self.0.insert(Uid::clone(&facts.uid), facts.clone()) {
-            // Its status changes every few seconds.
-            Some(former) if former == facts => Vec::new(),
-            Some(former) if former.target != target => vec![former.target, target],
-            _ => vec![target],
+        let key = (facts.target.clone(), Uid::clone(&facts.uid));
+        // Its status changes every few seconds.
+        if self.by_target.get(&key) == Some(&facts.autoscaler) {
+            return Vec::new();
         }
+
+        let former = self
+            .remove(&facts.uid)
+            .filter(|former| *former != facts.target);
+        self.targets.insert(facts.uid, facts.target.clone());
+        self.by_target.insert(key, facts.autoscaler);
+        former.into_iter().chain([facts.target]).collect()
     }
 
     /// Removes an autoscaler and returns its workload.
     pub fn remove(&mut self, uid: &Uid) -> Option<PodOwner> {
-        self.0.remove(uid).map(|former| former.target)
+        let target = self.targets.remove(uid)?;
+        self.by_target.remove(&(target.clone(), Uid::clone(uid)));
+        Some(target)
     }
 
     /// Returns the autoscaler that targets a workload.
     pub fn of(&self, workload: &PodOwner) -> Option<&Arc<Autoscaler>> {
-        self.0
-            .values()
-            .find(|facts| facts.target == *workload)
-            .map(|facts| &facts.autoscaler)
+        let first_key = (workload.clone(), Uid::default());
+        let ((target, _), autoscaler) = self.by_target.range(first_key..).next()?;
+        (target == workload).then_some(autoscaler)
     }
 }

@@ -65,7 +65,7 @@ impl PolicyMatch {
 }
 
 /// The labels of a pod as `key=value,…`, which takes a fraction of the memory of a map.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PodLabels(Option<Box<str>>);
 
 impl PodLabels {
@@ -198,6 +198,8 @@ struct Requirement {
     key: String,
     /// Empty for any value.
     values: Vec<String>,
+    /// The digests of the values, if they name namespaces. Hashing would dominate each match.
+    namespaces: Box<[NameDigest]>,
     is_negated: bool,
 }
 
@@ -267,6 +269,15 @@ impl PolicyFacts {
         let all_ports = 1..=u16::MAX;
         let mut peers = self.peers(PolicyType::Egress, DestinationPorts::Range(&all_ports));
         self.egress.is_some() && !peers.any(|peer| *peer == PolicyPeer::Everyone)
+    }
+
+    /// Returns the most comparisons that one connection can need.
+    pub fn steps(&self) -> usize {
+        let mut steps = 1 + self.pods.as_ref().map_or(0, Selector::steps);
+        for rule in self.ingress.iter().chain(&self.egress).flatten() {
+            steps += rule.ports.len() + rule.peers.iter().map(PolicyPeer::steps).sum::<usize>();
+        }
+        steps
     }
 
     fn rules(&self, direction: PolicyType) -> Option<&[PolicyRule]> {
@@ -379,6 +390,14 @@ impl PolicyPeer {
         Self::Pods { namespaces, pods }
     }
 
+    fn steps(&self) -> usize {
+        match self {
+            Self::Everyone => 1,
+            Self::Pods { namespaces, pods } => 1 + namespaces.steps() + pods.steps(),
+            Self::Addresses(block) => 1 + block.except.as_ref().map_or(0, Vec::len),
+        }
+    }
+
     /// Returns whether the peer includes `party`.
     pub fn matches(&self, party: PolicyParty<'_>) -> PolicyMatch {
         match self {
@@ -468,10 +487,10 @@ impl Selector {
             terms.push(Requirement::equals(&key, &value));
         }
         for expression in selector.match_expressions.unwrap_or_default() {
+            let is_negated = matches!(expression.operator.as_str(), "NotIn" | "DoesNotExist");
             terms.push(Requirement {
-                key: expression.key,
-                values: expression.values.unwrap_or_default(),
-                is_negated: matches!(expression.operator.as_str(), "NotIn" | "DoesNotExist"),
+                is_negated,
+                ..Requirement::one_of(expression.key, expression.values.unwrap_or_default())
             });
         }
         Self { terms }
@@ -480,6 +499,10 @@ impl Selector {
     /// Returns whether the selector matches the labels of a pod template.
     pub fn selects(&self, labels: &BTreeMap<String, String>) -> bool {
         self.matches_pod(KnownLabels::Template(labels)) == PolicyMatch::Yes
+    }
+
+    fn steps(&self) -> usize {
+        self.terms.iter().map(|term| term.values.len().max(1)).sum()
     }
 
     fn includes(&self, other: &Self) -> bool {
@@ -505,9 +528,20 @@ impl Selector {
 
 impl Requirement {
     fn equals(key: &str, value: &str) -> Self {
+        Self::one_of(key.to_owned(), vec![value.to_owned()])
+    }
+
+    fn one_of(key: String, values: Vec<String>) -> Self {
+        let namespaces = if key == NAMESPACE_NAME {
+            values.iter().map(|name| namespace_digest(name)).collect()
+        } else {
+            Box::default()
+        };
+
         Self {
-            key: key.to_owned(),
-            values: vec![value.to_owned()],
+            key,
+            values,
+            namespaces,
             is_negated: false,
         }
     }
@@ -531,7 +565,7 @@ impl Requirement {
         };
 
         match value {
-            Some(value) => self.matches_value(|listed| listed == value),
+            Some(value) => self.matches_value(self.values.iter().any(|listed| listed == value)),
             None => PolicyMatch::of(self.is_negated),
         }
     }
@@ -540,11 +574,11 @@ impl Requirement {
         if self.key != NAMESPACE_NAME {
             return PolicyMatch::Unknown;
         }
-        self.matches_value(|listed| namespace_digest(listed) == namespace)
+        self.matches_value(self.namespaces.contains(&namespace))
     }
 
-    fn matches_value(&self, is_value: impl Fn(&str) -> bool) -> PolicyMatch {
-        let is_listed = self.values.is_empty() || self.values.iter().any(|listed| is_value(listed));
-        PolicyMatch::of(is_listed != self.is_negated)
+    fn matches_value(&self, is_listed: bool) -> PolicyMatch {
+        let is_included = is_listed || self.values.is_empty();
+        PolicyMatch::of(is_included != self.is_negated)
     }
 }

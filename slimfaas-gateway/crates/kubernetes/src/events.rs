@@ -1,17 +1,23 @@
 //! Kubernetes Events on workloads: changes of replicas, and problems with annotations.
 
+use std::collections::VecDeque;
+use std::sync::Arc;
+
 use k8s_openapi::api::core::v1::ObjectReference;
 use kube::Client;
 use kube::runtime::events::{Event, EventType, Recorder, Reporter};
+use parking_lot::Mutex;
 use slimfaas_config::plural::counted;
 use slimfaas_kube_objects::rbac::MissingPermissions;
 use slimfaas_model::failure::StartFailure;
 use slimfaas_model::problem::Problem;
+use slimfaas_model::share::{Headroom, Share};
 use slimfaas_platform::drain;
-use tokio::sync::mpsc;
+use tokio::sync::Notify;
 
 /// Maximum number of queued Events; more are dropped, since they are only informational.
-const WAITING_MAX: usize = 256;
+/// One namespace gets at most half.
+const WAITING_MAX: u64 = 512;
 
 /// Maximum length of an Event's note, in bytes. The API allows 1024.
 const NOTE_MAX: usize = 1000;
@@ -21,10 +27,61 @@ const ACTION_MAX: usize = 120;
 
 /// Queues Events without waiting.
 #[derive(Clone)]
-pub(crate) struct EventSender(mpsc::Sender<QueuedEvent>);
+pub(crate) struct EventSender(Arc<WaitingEvents>);
 
-pub(crate) struct EventQueue {
-    receiver: mpsc::Receiver<QueuedEvent>,
+pub(crate) struct EventQueue(Arc<WaitingEvents>);
+
+#[derive(Default)]
+struct WaitingEvents {
+    /// The Events of each namespace that has any, in the order of the namespaces' turns.
+    queues: Mutex<VecDeque<VecDeque<QueuedEvent>>>,
+    added: Notify,
+}
+
+impl WaitingEvents {
+    fn push(&self, event: QueuedEvent) {
+        let namespace = &event.about.namespace;
+        let mut queues = self.queues.lock();
+        let total: usize = queues.iter().map(VecDeque::len).sum();
+        let own = queues
+            .iter_mut()
+            .find(|queue| queue[0].about.namespace == *namespace);
+
+        let held = own.as_ref().map_or(0, |queue| queue.len());
+        let share = Share::new(WAITING_MAX, total as u64).leaving(Headroom::Half, held as u64);
+        if !share.admits(1) {
+            tracing::warn!(
+                namespace,
+                "dropped a Kubernetes Event: {held} are already queued"
+            );
+            return;
+        }
+
+        match own {
+            Some(queue) => queue.push_back(event),
+            None => queues.push_back([event].into()),
+        }
+        self.added.notify_one();
+    }
+
+    fn pop(&self) -> Option<QueuedEvent> {
+        let mut queues = self.queues.lock();
+        let mut queue = queues.pop_front()?;
+        let event = queue.pop_front();
+        if !queue.is_empty() {
+            queues.push_back(queue);
+        }
+        event
+    }
+
+    async fn next(&self) -> QueuedEvent {
+        loop {
+            if let Some(event) = self.pop() {
+                return event;
+            }
+            self.added.notified().await;
+        }
+    }
 }
 
 pub(crate) struct QueuedEvent {
@@ -33,8 +90,8 @@ pub(crate) struct QueuedEvent {
 }
 
 pub(crate) fn channel() -> (EventSender, EventQueue) {
-    let (sender, receiver) = mpsc::channel(WAITING_MAX);
-    (EventSender(sender), EventQueue { receiver })
+    let waiting = Arc::default();
+    (EventSender(Arc::clone(&waiting)), EventQueue(waiting))
 }
 
 impl EventSender {
@@ -138,16 +195,14 @@ impl EventSender {
             secondary: None,
         };
 
-        if self.0.try_send(QueuedEvent { about, event }).is_err() {
-            tracing::warn!("dropped a Kubernetes Event: {WAITING_MAX} are already queued");
-        }
+        self.0.push(QueuedEvent { about, event });
     }
 }
 
 impl EventQueue {
     /// Publishes queued Events until the drain, with this gateway's `pod_name` as their reporter.
     pub(crate) async fn run(
-        mut self,
+        self,
         client: Client,
         pod_name: String,
         permissions: MissingPermissions,
@@ -160,13 +215,10 @@ impl EventQueue {
         let recorder = Recorder::new(client, reporter);
 
         loop {
-            let next = tokio::select! {
+            let QueuedEvent { about, event } = tokio::select! {
                 biased;
                 () = end.signaled() => return,
-                next = self.receiver.recv() => next,
-            };
-            let Some(QueuedEvent { about, event }) = next else {
-                return;
+                next = self.0.next() => next,
             };
 
             // Events are informational, so a failure is logged and not retried. An RBAC denial has
@@ -223,5 +275,22 @@ mod tests {
             count += 1;
         }
         assert_eq!(count, WAITING_MAX);
+    }
+
+    #[test]
+    fn a_flood_neither_displaces_nor_delays_the_event_of_another_namespace() {
+        let (sender, queue) = channel();
+        for namespace in std::iter::repeat_n("flood", 1000).chain(["shop"]) {
+            let about = ObjectReference {
+                namespace: Some(namespace.to_owned()),
+                ..ObjectReference::default()
+            };
+            sender.attention(about, "text");
+        }
+
+        let sent: Vec<_> = std::iter::from_fn(|| queue.0.pop()?.about.namespace).collect();
+
+        assert_eq!(sent[..3], ["flood", "shop", "flood"]);
+        assert_eq!(sent.len(), 257);
     }
 }

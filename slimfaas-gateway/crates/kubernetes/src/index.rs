@@ -26,7 +26,8 @@
 //! - `plans` and `reports`: what the registry should hold;
 //! - `remedies`: which change would let a Service wake a function;
 //! - `addresses`: which addresses must wake a function;
-//! - `callers`: which workload has an address or an identity tag.
+//! - `callers`: which workload has an address or an identity tag;
+//! - `work`: whether all this would cost too much in a namespace.
 //!
 //! This file passes each change to the parts that it concerns, and passes the parts to the joins.
 
@@ -54,6 +55,7 @@ mod services;
 mod thaws;
 pub(crate) mod tracked_pod;
 mod unmanaged;
+mod work;
 mod workloads;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -83,7 +85,7 @@ use slimfaas_model::problem::Problem;
 use slimfaas_model::scaling::group::GroupId;
 use slimfaas_model::spec::Dependency;
 use slimfaas_platform::clock::{Instant, Tick};
-use slimfaas_registry::listing::Listing;
+use slimfaas_registry::listing::{Excess, ListState, Listing};
 use slimfaas_registry::pod::ThawStatus;
 use slimfaas_registry::{FunctionReport, PolicyQuery, PolicyVerdict};
 
@@ -105,7 +107,7 @@ use self::remedies::WakeRemedy;
 use self::replicas::FunctionReplicas;
 use self::reports::ReportSources;
 use self::services::{ServiceIndex, ServiceVersions};
-use self::workloads::{TrackedWorkload, WorkloadChange, WorkloadIndex};
+use self::workloads::{ParsedFunction, TrackedWorkload, WorkloadChange, WorkloadIndex};
 use crate::readiness::ProbeResult;
 
 /// The objects that watches have reported, with the results of probes.
@@ -128,6 +130,15 @@ pub(crate) struct Index {
     pub(crate) claims: SharedClaims,
     pub(crate) records: RecordIndex,
     pub(crate) findings: ReconcilerFindings,
+    /// A change of a namespace or a Service leaves the parsing of its workloads to
+    /// [`Self::parse_next`]. This is unset offline, where nothing waits for the thread.
+    pub(crate) defers_parsing: bool,
+    /// The workloads that await [`Self::parse_next`].
+    outdated: BTreeSet<FunctionId>,
+    /// The served namespaces in which a workload's definition, a Service or a policy has changed.
+    redefined: BTreeSet<Arc<str>>,
+    /// The served namespaces whose functions are not all published yet, with their former states.
+    pub(crate) joining: BTreeMap<Arc<str>, ListState>,
 }
 
 /// The parts of the registry that a change may affect.
@@ -179,6 +190,10 @@ impl Index {
             claims: SharedClaims::default(),
             records: RecordIndex::default(),
             findings: ReconcilerFindings::default(),
+            defers_parsing: false,
+            outdated: BTreeSet::new(),
+            redefined: BTreeSet::new(),
+            joining: BTreeMap::new(),
         }
     }
 
@@ -189,8 +204,10 @@ impl Index {
         selected: BTreeSet<Arc<str>>,
         listing: Listing,
     ) -> Vec<FunctionId> {
+        self.policies.set_not_evaluable(&listing);
         let former = self.namespaces.set_served(selected, listing);
         let current = self.namespaces.served().clone();
+        self.redefined.retain(|name| current.includes(name));
         self.parse_namespaces(|name| former.includes(name) != current.includes(name))
     }
 
@@ -236,21 +253,47 @@ impl Index {
 
     /// Parses the workloads of the namespaces that `has_changed` again, and returns them.
     fn parse_namespaces(&mut self, has_changed: impl Fn(&str) -> bool) -> Vec<FunctionId> {
-        let uids: Vec<_> = self
-            .workloads
-            .iter()
-            .filter(|tracked| has_changed(&tracked.workload.id.namespace))
-            .map(|tracked| Uid::clone(&tracked.workload.uid))
-            .collect();
+        let mut affected = self.workloads.ids();
+        affected.retain(|id| has_changed(&id.namespace));
+        self.invalidate(&affected);
+        affected
+    }
 
-        let mut affected = Vec::new();
-        for uid in uids {
-            if let Some(tracked) = self.workloads.get(&uid) {
-                affected.push(tracked.workload.id.clone());
-                self.parse_and_store(tracked.workload.clone());
+    /// Has workloads parsed again, because their namespace or their Services have changed.
+    fn invalidate(&mut self, ids: &[FunctionId]) {
+        for id in ids {
+            self.note_redefined(&id.namespace);
+            self.outdated.insert(id.clone());
+            if !self.defers_parsing {
+                self.parse_next(&id.namespace);
             }
         }
-        affected
+    }
+
+    /// Parses one outdated function of a namespace, and returns whether there was any.
+    pub(crate) fn parse_next(&mut self, namespace: &str) -> bool {
+        let Some(id) = self.first_outdated(namespace).cloned() else {
+            return false;
+        };
+        self.outdated.remove(&id);
+
+        let named = self.workloads.named(&id);
+        let workloads: Vec<_> = named.map(|tracked| tracked.workload.clone()).collect();
+        for workload in workloads {
+            self.parse_and_store(workload);
+        }
+        true
+    }
+
+    fn note_redefined(&mut self, namespace: &Arc<str>) {
+        if self.namespaces.serves(namespace) {
+            self.redefined.insert(Arc::clone(namespace));
+        }
+    }
+
+    /// Returns whether a namespace must be examined as a whole, and notes that it will be.
+    pub(crate) fn take_redefined(&mut self, namespace: &str) -> bool {
+        self.redefined.remove(namespace)
     }
 
     /// Keeps the workload that runs the gateways out of the registry, whatever its labels.
@@ -292,6 +335,7 @@ impl Index {
                 // Services and policies select by the pod labels, which may have changed.
                 self.services.forget_selected_workloads(&id.namespace);
                 self.policies.note_workload(&id.namespace);
+                self.note_redefined(&id.namespace);
                 self.parse_and_store(workload);
             }
         }
@@ -336,6 +380,7 @@ impl Index {
         let workload = removed.workload;
 
         self.policies.note_workload(&workload.id.namespace);
+        self.note_redefined(&workload.id.namespace);
         self.failures.remove_workload(uid);
         self.meshes.remove_workload(uid);
         self.services
@@ -351,43 +396,66 @@ impl Index {
         service: Option<ServiceFacts>,
     ) -> Vec<FunctionId> {
         let versions = self.services.set(uid, service);
-        self.services_changed(&[versions])
+        self.services_changed(&versions, |workload, _| {
+            versions.iter().any(|facts| workload.is_selected_by(facts))
+        })
     }
 
     /// Stores an Ingress, and returns the functions whose Services it changes.
     pub(crate) fn put_ingress(&mut self, ingress: IngressFacts) -> Vec<FunctionId> {
         let changed = self.services.put_ingress(ingress);
-        self.services_changed(&changed)
+        self.traits_changed(&changed)
     }
 
     pub(crate) fn remove_ingress(&mut self, uid: &Uid) -> Vec<FunctionId> {
         let changed = self.services.remove_ingress(uid);
-        self.services_changed(&changed)
+        self.traits_changed(&changed)
     }
 
     /// Stores a DestinationRule, and returns the functions whose Services it changes.
     pub(crate) fn put_subset_rule(&mut self, rule: SubsetRule) -> Vec<FunctionId> {
         let changed = self.services.set_subset_rule(&rule.uid, Some(rule.host));
-        self.services_changed(&changed)
+        self.traits_changed(&changed)
     }
 
     pub(crate) fn remove_subset_rule(&mut self, uid: &Uid) -> Vec<FunctionId> {
         let changed = self.services.set_subset_rule(uid, None);
-        self.services_changed(&changed)
+        self.traits_changed(&changed)
     }
 
-    /// Updates and returns the functions that the `changed` Services name or select, or did before.
-    fn services_changed(&mut self, changed: &[ServiceVersions]) -> Vec<FunctionId> {
-        let mut affected = Vec::new();
-        for versions in changed {
-            affected.extend(versions.iter().filter_map(|facts| facts.function.clone()));
+    /// Handles changes of any number of Services that select the same workloads as before.
+    fn traits_changed(&mut self, changed: &[ServiceVersions]) -> Vec<FunctionId> {
+        let versions = changed.concat();
+        let uids: BTreeSet<_> = versions.iter().map(|facts| &facts.uid).collect();
+        self.services_changed(&versions, |_, parsed| {
+            parsed
+                .services
+                .iter()
+                .any(|facts| uids.contains(&facts.uid))
+        })
+    }
 
-            // A function's port depends on the Services that select it, so it is parsed again.
-            for workload in self.workloads.functions_selected_by(versions) {
-                affected.push(workload.id.clone());
-                self.parse_and_store(workload);
+    /// Updates and returns the functions that these `versions` of Services name or select. It scans
+    /// their namespaces, so that the frequent changes of pods and replicas need no scan.
+    fn services_changed(
+        &mut self,
+        versions: &[Arc<ServiceFacts>],
+        is_selected: impl Fn(&Workload, &ParsedFunction) -> bool,
+    ) -> Vec<FunctionId> {
+        let mut affected: Vec<_> = versions
+            .iter()
+            .filter_map(|facts| facts.function.clone())
+            .collect();
+
+        let namespaces: BTreeSet<_> = versions.iter().map(|facts| &facts.namespace).collect();
+        for namespace in namespaces {
+            if self.namespaces.serves(namespace) {
+                affected.extend(self.workloads.functions_where(namespace, &is_selected));
             }
         }
+
+        // A function's port depends on the Services that select it.
+        self.invalidate(&affected);
         affected
     }
 
@@ -514,7 +582,11 @@ impl Index {
 
     /// Returns the functions whose plans may have changed through policies since the last call.
     pub(crate) fn take_policy_changes(&mut self) -> Vec<FunctionId> {
-        self.policies.take_changes(&self.workloads)
+        let affected = self.policies.take_changes(&self.workloads);
+        for id in &affected {
+            self.note_redefined(&id.namespace);
+        }
+        affected
     }
 
     /// Returns the functions whose unmatched exclusions may have changed since the last call.
@@ -525,6 +597,29 @@ impl Index {
 
 /// Joins.
 impl Index {
+    /// Checks that a namespace, whether it is served yet or not, is within its budget of work.
+    pub(crate) fn check_work(&self, namespace: &Arc<str>) -> Result<(), Excess> {
+        work::check(self, namespace)
+    }
+
+    /// Returns the members whose plans may change with any other workload or Service.
+    pub(crate) fn members_woken_by_others(&self, namespace: &str) -> Vec<FunctionId> {
+        self.plan_sources().members_woken_by_others(namespace)
+    }
+
+    fn first_outdated(&self, namespace: &str) -> Option<&FunctionId> {
+        let first = self.outdated.range(FunctionId::new(namespace, "")..).next();
+        first.filter(|id| *id.namespace == *namespace)
+    }
+
+    /// Returns whether a workload of this namespace without a spec is certainly neither a function
+    /// nor a member.
+    pub(crate) fn knows(&self, namespace: &str) -> bool {
+        self.namespaces.knows(namespace)
+            && !self.joining.contains_key(namespace)
+            && self.first_outdated(namespace).is_none()
+    }
+
     /// Returns the registry entry for a function, or `None` if there is no such function.
     pub(crate) fn report(&self, id: &FunctionId) -> Option<FunctionReport> {
         let sources = ReportSources {
@@ -654,7 +749,13 @@ impl Index {
 
     /// Returns whether a pod or a Service of a restricted function or of a member has this address.
     pub(crate) fn leads_to_private_function(&self, ip: IpAddr) -> bool {
-        callers::leads_to_private_function(&self.workloads, &self.pods, &self.services, ip)
+        callers::leads_to_private_function(
+            &self.namespaces,
+            &self.workloads,
+            &self.pods,
+            &self.services,
+            ip,
+        )
     }
 
     /// Decides whether a client of the gateway could connect to the function's pods directly.

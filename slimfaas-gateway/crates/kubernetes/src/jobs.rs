@@ -11,6 +11,7 @@ use futures::stream::{BoxStream, SelectAll};
 use k8s_openapi::api::batch::v1::{CronJob, Job, JobSpec as KubeJobSpec};
 use kube::{Client, ResourceExt};
 use parking_lot::Mutex;
+use slimfaas_kube_objects::bounds;
 use slimfaas_kube_objects::namespaces::WatchScope;
 use slimfaas_kube_objects::object::Uid;
 use slimfaas_kube_objects::rbac::MissingPermissions;
@@ -29,6 +30,7 @@ use self::seen::ObservedRun;
 use crate::first_lists::FirstLists;
 use crate::index::Index;
 use crate::index::namespaces::ServedNamespaces;
+use crate::intake::{Charged, FactIntake, FactPurpose};
 
 /// The jobs and runs that the watches have reported.
 pub(crate) struct KubeJobs {
@@ -68,6 +70,21 @@ pub(crate) enum JobEvent {
     Definition(Uid, Box<CronJobDefinition>),
     Run(Uid, Box<ObservedRun>),
     Notice(JobWatch, WatchNotice),
+}
+
+impl Charged for JobEvent {
+    fn purpose(&self) -> FactPurpose {
+        FactPurpose::Evaluation
+    }
+
+    /// Both kinds are copied when they are published.
+    fn bytes(&self) -> usize {
+        match self {
+            Self::Definition(_, definition) => 2 * bounds::weight(definition),
+            Self::Run(_, run) => 2 * bounds::weight(run),
+            Self::Notice(..) => 0,
+        }
+    }
 }
 
 impl KubeJobs {
@@ -121,8 +138,10 @@ impl KubeJobs {
     /// Publishes the definitions of these namespaces from now on.
     pub(crate) fn set_served(&self, served: ServedNamespaces) {
         let mut state = self.state.lock();
-        state.served = served;
-        self.publish_definitions(&state);
+        if state.served != served {
+            state.served = served;
+            self.publish_definitions(&state);
+        }
     }
 
     fn publish_definitions(&self, state: &JobsState) {
@@ -228,12 +247,13 @@ impl JobsState {
 
 /// Starts the watches of CronJobs and Jobs.
 pub(crate) fn watch_all(
+    intake: &Arc<FactIntake>,
     client: &Client,
     scopes: &[WatchScope],
 ) -> SelectAll<BoxStream<'static, JobEvent>> {
     let mut events = SelectAll::new();
     for scope in scopes {
-        events.push(watches::follow(
+        events.push(intake.follow(
             watches::api(client, scope),
             watches::config(),
             read_definition,
@@ -241,7 +261,7 @@ pub(crate) fn watch_all(
         ));
 
         // Only the Jobs that SlimFaas created have a run id label.
-        events.push(watches::follow(
+        events.push(intake.follow(
             watches::api(client, scope),
             watches::config().labels(object::RUN_ID),
             read_run,

@@ -4,11 +4,13 @@
 //! stays in use. In the order of the data:
 //!
 //! 1. `worker` watches the API server, and receives the facts that [`slimfaas_kube_objects`]
-//!    extracts. `first_lists` tracks which namespaces are listed.
+//!    extracts. `intake` keeps each namespace within its budget of memory, and `first_lists`
+//!    tracks which namespaces are listed.
 //! 2. `index` joins the facts, and resolves each function's
 //!    [`FunctionPlan`](slimfaas_model::plan::FunctionPlan). `record_rules` tells it which workloads
 //!    sleep, and `rollout_rules` which are being released. `jobs` tracks CronJobs and their runs.
 //! 3. `worker` writes the registry, probes starting pods (`readiness`), and creates `events`.
+//!    Namespaces take `turns` at this.
 //! 4. `orchestrator` changes replicas, runs jobs and streams logs, when the gateway asks for it.
 //! 5. Three reconcilers write through a `write_queue`:
 //!    - `services` lets Services wake functions;
@@ -25,6 +27,7 @@ mod first_lists;
 mod freezing;
 mod gateways;
 mod index;
+mod intake;
 mod jobs;
 pub mod offline;
 mod orchestrator;
@@ -35,6 +38,7 @@ mod rollout_rules;
 mod services;
 mod sleep;
 mod state;
+mod turns;
 mod uninstall_marker;
 mod worker;
 mod write_queue;

@@ -30,7 +30,7 @@ use slimfaas_orchestrator::{
 };
 use slimfaas_platform::clock;
 use slimfaas_platform::clock::Tick;
-use slimfaas_platform::metrics::Instruments;
+use slimfaas_platform::metrics::{Instruments, KeyValue};
 use slimfaas_registry::view::Function;
 use slimfaas_registry::{CallerIndex, IdentityIndex, PeerPod, PolicyQuery, PolicyVerdict};
 
@@ -140,6 +140,23 @@ impl Orchestrator for KubeOrchestrator {
             "Commands that users without the admin token have sent through their namespace.",
             |commands| commands.load(Ordering::Relaxed),
         );
+
+        instruments
+            .observe(Arc::clone(&self.intake))
+            .gauge(
+                "slimfaas_namespace_memory_bytes",
+                "Estimated memory for the Kubernetes objects of a served namespace.",
+                |intake, series| {
+                    for (namespace, bytes) in intake.ledger().usage() {
+                        series.observe(&[KeyValue::new("namespace", Arc::clone(namespace))], bytes);
+                    }
+                },
+            )
+            .value(
+                "slimfaas_namespace_memory_free_bytes",
+                "Memory left for Kubernetes objects. A namespace may grow until it has this much.",
+                |intake| intake.ledger().pool().free(),
+            );
 
         let failures = Arc::clone(&self.watch_failures);
         instruments.observe(failures).total(

@@ -3,20 +3,28 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use slimfaas_kube_objects::object::Uid;
 use slimfaas_kube_objects::pod::PodFacts;
 use slimfaas_kube_objects::pod_spec::serving::ReadinessCheck;
 use slimfaas_model::function::FunctionId;
-use slimfaas_orchestrator::probe::{HealthPolicy, Probe, StartPolicy, wait_ready, watch_health};
+use slimfaas_orchestrator::probe::{
+    HealthPolicy, Probe, StartPolicy, wait_ready_paced, watch_health,
+};
 use slimfaas_platform::clock;
+use slimfaas_platform::metrics::InProgress;
 use slimfaas_registry::view::Address;
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 
 /// Timeout of one probe, equal to the kubelet's default.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Minimum average interval between the probes of all starting pods of one namespace.
+const PROBE_SPACING: Duration = Duration::from_micros(500);
 
 /// Duration of one round of probes. Rounds repeat for as long as the pod exists.
 const ROUND: Duration = Duration::from_secs(3600);
@@ -83,6 +91,8 @@ type ResultSender = mpsc::UnboundedSender<(Uid, ProbeResult)>;
 pub(crate) struct RunningProbes {
     tasks: JoinSet<()>,
     by_function: BTreeMap<FunctionId, BTreeMap<Uid, RunningProbe>>,
+    /// The number of pods that are being polled, by namespace.
+    polled_pods: BTreeMap<Arc<str>, Arc<AtomicI64>>,
     results: ResultSender,
 }
 
@@ -96,6 +106,7 @@ impl RunningProbes {
         Self {
             tasks: JoinSet::new(),
             by_function: BTreeMap::new(),
+            polled_pods: BTreeMap::new(),
             results,
         }
     }
@@ -115,9 +126,9 @@ impl RunningProbes {
                 Some(running) if running.target == target => running,
                 Some(outdated) => {
                     outdated.task.abort();
-                    self.start(target, delay)
+                    self.start(function, target, delay)
                 }
-                None => self.start(target, delay),
+                None => self.start(function, target, delay),
             };
             let probes = self.by_function.entry(function.clone()).or_default();
             probes.insert(Uid::clone(&probe.target.uid), probe);
@@ -128,8 +139,25 @@ impl RunningProbes {
         }
     }
 
-    fn start(&mut self, target: ProbeTarget, delay: InitialDelay) -> RunningProbe {
-        let probing = probe_pod(target.clone(), delay, self.results.clone());
+    fn start(
+        &mut self,
+        function: &FunctionId,
+        target: ProbeTarget,
+        delay: InitialDelay,
+    ) -> RunningProbe {
+        self.polled_pods
+            .retain(|_, count| Arc::strong_count(count) > 1);
+        let polled_pods = self
+            .polled_pods
+            .entry(Arc::clone(&function.namespace))
+            .or_default();
+
+        let probing = probe_pod(
+            target.clone(),
+            delay,
+            Arc::clone(polled_pods),
+            self.results.clone(),
+        );
         let task = self.tasks.spawn(probing);
         RunningProbe { target, task }
     }
@@ -146,12 +174,17 @@ impl RunningProbes {
 
 /// Probes a running pod and reports each step. Drop the future when the kubelet takes over or the
 /// pod ends.
-async fn probe_pod(pod: ProbeTarget, delay: InitialDelay, results: ResultSender) {
+async fn probe_pod(
+    pod: ProbeTarget,
+    delay: InitialDelay,
+    polled_pods: Arc<AtomicI64>,
+    results: ResultSender,
+) {
     // The container started before this instant, so initial delays are never cut short.
     let probing_since = clock::now();
 
     // The first report says that the port is open, although the pod's checks have not passed yet.
-    until_ready(&pod.address(pod.port), &Probe::Tcp).await;
+    until_ready(&pod.address(pod.port), &Probe::Tcp, &polled_pods).await;
     let listening = ProbeResult {
         total_restarts: pod.total_restarts,
         port: pod.port,
@@ -170,7 +203,7 @@ async fn probe_pod(pod: ProbeTarget, delay: InitialDelay, results: ResultSender)
             pod.report(&results, listening);
         }
         let (address, probe) = pod.probe_for(check);
-        until_ready(&address, &probe).await;
+        until_ready(&address, &probe, &polled_pods).await;
     }
     let ready = ProbeResult {
         state: ProbeState::Ready,
@@ -221,12 +254,16 @@ impl ProbeTarget {
     }
 }
 
-async fn until_ready(address: &Address, probe: &Probe) {
+async fn until_ready(address: &Address, probe: &Probe, polled_pods: &AtomicI64) {
+    let _polling = InProgress::count(polled_pods);
+    let interval_min =
+        || PROBE_SPACING * u32::try_from(polled_pods.load(Ordering::Relaxed)).unwrap_or(1);
+
     let policy = StartPolicy {
         startup_timeout: ROUND,
         response_timeout: RESPONSE_TIMEOUT,
     };
-    while let Err(error) = wait_ready(address, probe, policy).await {
+    while let Err(error) = wait_ready_paced(address, probe, policy, interval_min).await {
         tracing::warn!(%address, %error, "pod is still not ready");
     }
 }

@@ -25,6 +25,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
 use kube::{Client, ResourceExt};
 use slimfaas_kube_objects::api::Api;
+use slimfaas_kube_objects::bounds;
 use slimfaas_kube_objects::client::{CONFLICT, NOT_FOUND};
 use slimfaas_kube_objects::decode::Decode;
 use slimfaas_kube_objects::namespaces::WatchScope;
@@ -53,17 +54,19 @@ use crate::first_lists::FirstLists;
 use crate::index::Index;
 use crate::index::addresses::FunctionAddresses;
 use crate::index::gateways::{ReadyGateways, ready_gateways};
+use crate::intake::{Charged, FactPurpose};
 use crate::state::KubeOrchestrator;
+use crate::turns::{TurnQueue, WorkerTurn};
 use crate::write_queue::{FinishedWrite, WriteQueue};
 
 /// Interval at which a function is checked during a switch.
 const SWITCH_PERIOD: Duration = Duration::from_millis(50);
-/// Interval at which all functions with Services are checked, for changes of the agents and of
-/// other workloads.
+/// Interval at which all functions with Services are checked, since the reports of agents expire
+/// with time. A check resolves no plan.
 const REST_PERIOD: Duration = Duration::from_secs(2);
 /// Time before the same write is repeated, in which the watch shows its result.
 const REWRITE_DELAY: Duration = Duration::from_secs(2);
-/// Maximum number of functions whose slices are written at once.
+/// Maximum number of functions of one namespace whose slices are written at once.
 const WRITES_MAX: usize = 8;
 /// Maximum number of watch events that are applied together.
 const WATCH_BATCH_MAX: usize = 512;
@@ -72,6 +75,20 @@ const WATCH_BATCH_MAX: usize = 512;
 enum SliceChange {
     Applied(Uid, ServiceSlice),
     Notice(WatchScope, WatchNotice),
+}
+
+impl Charged for SliceChange {
+    fn purpose(&self) -> FactPurpose {
+        FactPurpose::Restore
+    }
+
+    fn bytes(&self) -> usize {
+        match self {
+            // Each slice may name a function of its own, whose map has room for more.
+            Self::Applied(_, slice) => 4 * bounds::weight(slice),
+            Self::Notice(..) => 0,
+        }
+    }
 }
 
 struct SwitchWorker {
@@ -85,8 +102,12 @@ struct SwitchWorker {
     gateways: ReadyGateways,
     /// Functions to check in the next pass.
     due: BTreeSet<FunctionId>,
+    /// Functions that were due, and await the turn of their namespace.
+    turns: TurnQueue,
     /// Functions to check at the next [`SWITCH_PERIOD`].
     switching: BTreeSet<FunctionId>,
+    /// Functions that were due before their namespace was listed.
+    unknown: BTreeSet<FunctionId>,
     /// Time at which all functions are due.
     next_resync: Instant,
     writes: WriteQueue<FunctionId, Vec<ServiceSlice>>,
@@ -117,9 +138,11 @@ pub(crate) async fn run(
         // With an incomplete list of slices, the leader could assign a port that is in use.
         let start_time = worker.lists.start_time(&own_namespace);
         if readiness_blocker.is_none() || start_time.is_some_and(|time| time <= clock::now()) {
-            worker.reconcile_due();
+            worker.reconcile_due().await;
             worker.publish_is_endpoint();
-            drop(readiness_blocker.take());
+            if worker.turns.round().is_empty() {
+                drop(readiness_blocker.take());
+            }
         }
 
         let next_pass = worker.next_pass();
@@ -141,7 +164,7 @@ fn watch_slices(
     scope: WatchScope,
 ) -> BoxStream<'static, SliceChange> {
     let reader = Arc::clone(kube);
-    watches::follow(
+    kube.intake.follow(
         watches::api(&kube.clients.background, &scope),
         watches::config().labels(slice::SELECTOR),
         move |object| read_slice(&reader, &object),
@@ -162,6 +185,7 @@ fn read_slice(kube: &KubeOrchestrator, object: &EndpointSlice) -> Option<SliceCh
 impl SwitchWorker {
     fn new(kube: Arc<KubeOrchestrator>, scopes: &[WatchScope]) -> Self {
         Self {
+            turns: TurnQueue::new(&kube.options.namespace),
             kube,
             lists: FirstLists::new(scopes, &[()], clock::now()),
             functions: BTreeMap::new(),
@@ -169,23 +193,28 @@ impl SwitchWorker {
             gateways: ReadyGateways::default(),
             due: BTreeSet::new(),
             switching: BTreeSet::new(),
+            unknown: BTreeSet::new(),
             next_resync: clock::now() + REST_PERIOD,
             writes: WriteQueue::new(WRITES_MAX),
         }
     }
 
     fn next_pass(&self) -> Instant {
-        if self.switching.is_empty() {
+        let next_check = if self.switching.is_empty() {
             self.next_resync
         } else {
             clock::now() + SWITCH_PERIOD
-        }
+        };
+        self.turns
+            .next_round()
+            .map_or(next_check, |round| round.min(next_check))
     }
 
     fn resync_if_due(&mut self) {
         let now = clock::now();
         if now >= self.next_resync {
             self.next_resync = now + REST_PERIOD;
+            self.due.append(&mut self.unknown);
             self.due.extend(self.functions.keys().cloned());
         }
     }
@@ -204,6 +233,7 @@ impl SwitchWorker {
         match notice {
             WatchNotice::Gone(uid) => self.remove_slice(&uid),
             WatchNotice::Listed => {
+                self.due.append(&mut self.unknown);
                 self.lists.complete(scope, (), clock::now());
             }
             WatchNotice::Failed(error) => {
@@ -297,34 +327,47 @@ impl SwitchWorker {
         self.due.insert(id);
     }
 
-    fn reconcile_due(&mut self) {
+    async fn reconcile_due(&mut self) {
         self.refresh_environment();
         if self.kube.switches.take_namespaces_changed() {
+            self.due.append(&mut self.unknown);
             self.publish_ports();
         }
 
         let mut due = std::mem::take(&mut self.due);
         due.append(&mut self.switching);
         due.append(&mut self.kube.switches.take_changed());
-        for id in due {
-            if self.is_known(&id) {
-                self.reconcile(&id);
-            } else {
-                self.due.insert(id);
+        self.turns.extend(due);
+
+        for namespace in self.turns.round() {
+            let mut turn = WorkerTurn::begin(namespace);
+            while let Some(id) = self.turns.pop(&mut turn) {
+                if self.is_known(&id) {
+                    self.reconcile(&id);
+                } else {
+                    self.unknown.insert(id);
+                }
             }
+            self.turns.charge(&turn);
+            self.turns.yield_if_due().await;
         }
     }
 
     /// Returns whether a function and its slices are listed, or are known not to exist.
     fn is_known(&self, id: &FunctionId) -> bool {
-        let is_listed = self.kube.index().namespaces.listing().covers(&id.namespace);
+        let is_listed = self
+            .kube
+            .index()
+            .namespaces
+            .listing()
+            .is_settled(&id.namespace);
         if !is_listed || !self.lists.covers(&id.namespace) {
             return false;
         }
 
         // An unknown function may be of a custom kind whose list has failed.
         let view = self.kube.registry.view();
-        view.function(id).is_some() || view.listing().covers(&id.namespace)
+        view.function(id).is_some() || view.listing().is_settled(&id.namespace)
     }
 
     /// Reads the gateways and the agents, on which the plans of functions with Services depend.
@@ -336,16 +379,23 @@ impl SwitchWorker {
             AgentSupport::NotReporting
         };
 
-        let mut index = self.kube.index();
+        let mut index = self.kube.index_mut();
         let gateways = match self.kube.gateway_workload.get() {
             Some(workload) => ready_gateways(&index.pods, workload),
             None => ReadyGateways::default(),
         };
+        let former = index.gateways.environment;
         index.gateways.environment.agents = agents;
         index.gateways.environment.is_ipv6 = gateways.is_ipv6;
         index.gateways.environment.is_dual_stack = gateways.is_dual_stack;
 
-        if gateways != self.gateways {
+        let affects_plans = index.gateways.environment != former;
+        if affects_plans {
+            for state in self.functions.values_mut() {
+                state.has_current_plan = false;
+            }
+        }
+        if affects_plans || gateways != self.gateways {
             self.gateways = gateways;
             self.due.extend(self.functions.keys().cloned());
         }
@@ -367,8 +417,13 @@ impl SwitchWorker {
 
         let mut state = self.functions.remove(id).unwrap_or_default();
         // Each pass finds out anew whether ports are missing.
-        self.kube.index().gateways.clear_port_shortage(id);
-        let plan = self.kube.index().plan(id);
+        self.kube.index_mut().gateways.clear_port_shortage(id);
+        let plan = match &function {
+            Some(function) if state.has_current_plan => Some(FunctionPlan::clone(&function.plan)),
+            _ => self.kube.index().plan(id),
+        };
+        state.has_current_plan = true;
+
         match (function, plan) {
             (Some(function), Some(plan)) => self.reconcile_existing(&function, plan, &mut state),
             _ => self.reconcile_removed(id, &mut state),
@@ -397,6 +452,7 @@ impl SwitchWorker {
         if self.kube.is_leader() {
             if let Some(with_shortage) = self.assign_ports(&facts, state) {
                 plan = with_shortage;
+                state.has_current_plan = false;
             }
             self.advance_switch(function, &services, state);
             let desired = state.desired_slices(&facts, &self.gateways);
@@ -415,7 +471,7 @@ impl SwitchWorker {
     fn reconcile_removed(&mut self, id: &FunctionId, state: &mut SwitchedFunction) {
         self.abandon_switch(id, state, ScaleError::FunctionRemoved);
         if self.kube.is_leader() {
-            let addresses = self.kube.index().addresses(id, &[], 0);
+            let addresses = self.kube.index_mut().addresses(id, &[], 0);
             self.write_slices(id, Vec::new(), &addresses, state);
         }
     }
@@ -440,7 +496,10 @@ impl SwitchWorker {
         }
 
         let replicas = replicas_when_awake(function);
-        let addresses = self.kube.index().addresses(&function.id, &routes, replicas);
+        let addresses = self
+            .kube
+            .index_mut()
+            .addresses(&function.id, &routes, replicas);
         let routable = function.workload.replicas_routable.unwrap_or(0);
         let ready = function.replicas_ready().max(routable);
         let own_nodes = self.own_nodes(function);
@@ -486,9 +545,8 @@ impl SwitchWorker {
             return None;
         }
 
-        let mut index = self.kube.index();
-        index.gateways.note_port_shortage(id);
-        index.plan(id)
+        self.kube.index_mut().gateways.note_port_shortage(id);
+        self.kube.index().plan(id)
     }
 
     /// Advances the state machine that routes a function's Services to its pods or to the gateways.
@@ -613,7 +671,8 @@ impl SwitchWorker {
         let client = self.kube.clients.background.clone();
         let owner = SliceOwner::of(&self.kube, &id.namespace);
         let request = send(client, Arc::clone(&id.namespace), owner, write);
-        self.writes.offer(id.clone(), desired, request);
+        self.writes
+            .offer(&id.namespace, id.clone(), desired, request);
 
         // A failed write is retried with the next resync.
         if state.write_error.is_none() {

@@ -10,7 +10,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 
 use k8s_openapi::api::core::v1::ObjectReference;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use slimfaas_config::namespace_label::NamespaceLabel;
 use slimfaas_config::url_template::UrlTemplates;
 use slimfaas_kube_objects::client;
@@ -36,6 +36,7 @@ use crate::gateways::own_pod::OwnPod;
 use crate::gateways::secrets::{GatewaySecret, SharedSecret};
 use crate::index::Index;
 use crate::index::gateways::PlanEnvironment;
+use crate::intake::FactIntake;
 use crate::jobs::KubeJobs;
 use crate::record_store::RecordStore;
 
@@ -65,6 +66,8 @@ pub struct KubeOptions {
     pub release_percent: u8,
     /// Names of the jobs that the options define, in the gateway's own namespace.
     pub configured_jobs: Vec<String>,
+    /// Memory limit of the process in bytes, from which the budgets of namespaces follow.
+    pub memory_limit: Option<u64>,
 }
 
 impl KubeOptions {
@@ -102,7 +105,9 @@ pub struct KubeOrchestrator {
     pub(crate) command_seen: Notify,
     /// Number of such commands that this gateway has run.
     pub(crate) commands_run: Arc<AtomicU64>,
-    index: Mutex<Index>,
+    pub(crate) intake: Arc<FactIntake>,
+    /// Plans are resolved under the read lock, so that no connection waits for one.
+    index: RwLock<Index>,
     /// The workload that runs the gateways, once this gateway's pod was found.
     pub(crate) gateway_workload: OnceLock<PodOwner>,
     /// End of the latest known term of any leader; `None` before the election.
@@ -142,7 +147,9 @@ impl KubeOrchestrator {
         let label = options.namespace_label.clone();
         let namespaces =
             NamespaceSelection::new(&options.namespace, &options.other_namespaces, label);
+        let intake = FactIntake::new(&options.namespace, &namespaces, options.memory_limit);
         let mut index = Index::new(options.templates.clone(), options.initial_environment());
+        index.defers_parsing = true;
         index.set_served(BTreeSet::new(), Listing::Nothing);
         registry.set_listing(Listing::Nothing);
 
@@ -159,7 +166,8 @@ impl KubeOrchestrator {
             records: Arc::default(),
             command_seen: Notify::new(),
             commands_run: Arc::default(),
-            index: Mutex::new(index),
+            intake,
+            index: RwLock::new(index),
             gateway_workload: OnceLock::new(),
             lease_expiry: watch::Sender::new(None),
 
@@ -257,8 +265,12 @@ impl KubeOrchestrator {
         self.is_endpoint.subscribe()
     }
 
-    pub(crate) fn index(&self) -> MutexGuard<'_, Index> {
-        self.index.lock()
+    pub(crate) fn index(&self) -> RwLockReadGuard<'_, Index> {
+        self.index.read()
+    }
+
+    pub(crate) fn index_mut(&self) -> RwLockWriteGuard<'_, Index> {
+        self.index.write()
     }
 
     pub(crate) fn is_leader(&self) -> bool {

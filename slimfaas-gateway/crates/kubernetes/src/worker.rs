@@ -2,12 +2,13 @@
 //! and peers.
 
 mod changes;
+mod tenants;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, FutureExt};
 use futures::stream;
 use futures::stream::{Stream, StreamExt};
 use kube::runtime::watcher;
@@ -20,8 +21,9 @@ use slimfaas_kube_objects::watches::WatchNotice;
 use slimfaas_kube_objects::watches::backoff::is_unknown_kind;
 use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::net::peer::RecordedStore;
-use slimfaas_model::plan::{Conflict, Mesh};
+use slimfaas_model::plan::{Conflict, FunctionPlan, Mesh};
 use slimfaas_model::problem::Problem;
+use slimfaas_orchestrator::pacer::NamespacePacer;
 use slimfaas_platform::clock::Instant;
 use slimfaas_platform::readiness::ReadinessBlocker;
 use slimfaas_platform::workers::{replace_if_changed, send_if_changed};
@@ -39,15 +41,14 @@ use crate::freezing::thaw_monitor::ThawMonitor;
 use crate::gateways::lease;
 use crate::gateways::lease::LeaseCandidate;
 use crate::gateways::store_record::StoreLease;
-use crate::index::policies::PolicyGateway;
 use crate::index::{Affected, gateways};
+use crate::intake::TenantChange;
 use crate::readiness::{ProbeResult, RunningProbes};
 use crate::state::{KubeOptions, KubeOrchestrator};
+use crate::turns::{TIME_SLICE, TurnQueue};
 use crate::{services, sleep};
 
-/// Changes that are applied together, so that a first list costs a few views of the registry
-/// instead of one for each object.
-const WATCH_BATCH_MAX: usize = 512;
+type ScopedChange = (WatchScope, TenantChange<Change>);
 
 /// State of the running worker.
 struct KubeWorker {
@@ -62,6 +63,14 @@ struct KubeWorker {
     /// The mesh whose sidecar runs in this gateway's pod, which forbids the start.
     own_sidecar: Option<Mesh>,
     unpublished: Unpublished,
+    /// The changed functions that await the turn of their namespace.
+    turns: TurnQueue,
+    /// The time that the changes of each namespace have taken to apply.
+    churn: NamespacePacer,
+    /// The ledger's listing, as last seen.
+    admitted: Listing,
+    /// Time of the ledger's next attempt to list a namespace.
+    next_retry: Option<Instant>,
     /// Background tasks that run for as long as the worker does.
     tasks: JoinSet<()>,
     probes: RunningProbes,
@@ -84,6 +93,7 @@ struct Unpublished {
     functions: BTreeSet<FunctionId>,
     /// The current batch has changed a workload, on which functions may depend.
     workloads_changed: bool,
+    pods_changed: bool,
     /// A namespace has joined or left, or the state of its lists has changed.
     namespaces_changed: bool,
 }
@@ -120,25 +130,23 @@ impl KubeOrchestrator {
         self.index_jobs();
         let mut worker = KubeWorker::new(self, probes, readiness_blocker, end);
 
-        let mut changes = worker.watch().ready_chunks(WATCH_BATCH_MAX);
+        let mut changes = worker.watch();
         worker.start_tasks();
         let mut resize_timer = tokio::time::interval(resizer::PERIOD);
         resize_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
         while worker.own_sidecar.is_none() {
             let deadline = worker.next_deadline();
+            let mut is_slice_used_up = false;
 
             tokio::select! {
                 biased; // probes before watches: requests wait for them
                 () = worker.end.signaled() => break,
                 Some((uid, result)) = probe_results.recv() => worker.apply_probe(&uid, result),
-                Some(batch) = changes.next() => worker.apply(batch),
-                () = clock::until(deadline) => worker.apply(Vec::new()),
+                Some(first) = changes.next() => is_slice_used_up = worker.apply(first, &mut changes),
+                () = worker.kube.intake.changed() => {}
                 Ok(()) = is_leader.changed() => worker.leadership_changed(),
-                Ok(()) = job_definitions.changed() => {
-                    worker.kube.index_jobs();
-                    worker.apply(Vec::new());
-                }
+                Ok(()) = job_definitions.changed() => worker.kube.index_jobs(),
                 Some(finished) = worker.resizer.writes.next_finished() => {
                     worker.resizer.finish_write(finished);
                 }
@@ -150,6 +158,12 @@ impl KubeOrchestrator {
                     let _ = workers::unless_panicked(join_result);
                 }
                 Some(()) = worker.probes.reap() => {}
+                () = clock::until(deadline) => {}
+            }
+
+            worker.publish_changes().await;
+            if is_slice_used_up {
+                tokio::task::yield_now().await;
             }
         }
 
@@ -181,18 +195,16 @@ impl KubeOrchestrator {
         for name in &self.options.configured_jobs {
             jobs.insert(FunctionId::new(&self.options.namespace, &caller_name(name)));
         }
-        self.index().exclusions.set_jobs(jobs);
+        self.index_mut().exclusions.set_jobs(jobs);
     }
 
     /// Keeps the Events in the index current until `end`. Functions are served even without
     /// permission to list them.
     async fn watch_start_events(self: Arc<Self>, mut end: drain::Watch) {
-        let kube = Arc::clone(&self);
-        let is_wanted = move |namespace: &str| !kube.index().namespaces.is_foreign(namespace);
         let scopes = self.namespaces.scopes();
         let watches = scopes
             .iter()
-            .map(|scope| changes::start_events(&self.clients.background, scope, is_wanted.clone()));
+            .map(|scope| changes::start_events(&self, scope));
         let mut changes = stream::select_all(watches);
 
         loop {
@@ -207,11 +219,11 @@ impl KubeOrchestrator {
     fn apply_start_event(&self, change: StartEventChange) {
         match change {
             StartEventChange::Applied(event) => {
-                self.index().failures.events.put(event);
+                self.index_mut().failures.events.put(event);
                 self.jobs.pod_changed();
             }
             StartEventChange::Notice(WatchNotice::Gone(uid)) => {
-                self.index().failures.events.remove(&uid)
+                self.index_mut().failures.events.remove(&uid)
             }
             StartEventChange::Notice(WatchNotice::Failed(error)) => {
                 self.report_watch_failure("events", &error);
@@ -243,6 +255,10 @@ impl KubeWorker {
         Self {
             resizer: Resizer::new(Arc::clone(&kube)),
             thaws: ThawMonitor::default(),
+            turns: TurnQueue::new(&kube.options.namespace),
+            churn: NamespacePacer::new(&kube.options.namespace),
+            admitted: Listing::COMPLETE,
+            next_retry: None,
             kube,
             lists,
             namespaces: BTreeMap::new(),
@@ -257,13 +273,13 @@ impl KubeWorker {
     }
 
     /// Starts the awaited watches, and returns their changes with their scopes.
-    fn watch(&self) -> impl Stream<Item = (WatchScope, Change)> + use<> {
+    fn watch(&self) -> impl Stream<Item = ScopedChange> + Unpin + use<> {
         let kube = &self.kube;
 
         let mut watches = stream::SelectAll::new();
         for scope in kube.namespaces.scopes() {
             for kind in kinds_to_watch(&kube.options) {
-                let changes = kind.watch(&kube.clients.background, &scope, &kube.namespaces);
+                let changes = kind.watch(kube, &scope);
                 let scope = scope.clone();
                 watches.push(changes.map(move |change| (scope.clone(), change)));
             }
@@ -284,7 +300,11 @@ impl KubeWorker {
     /// Returns the time at which there is something to publish, even without a change.
     fn next_deadline(&self) -> Option<Instant> {
         if self.is_publishing() {
-            self.kube.index().pods.next_deadline()
+            let of_pods = self.kube.index().pods.next_deadline();
+            [of_pods, self.turns.next_round(), self.next_retry]
+                .into_iter()
+                .flatten()
+                .min()
         } else {
             self.start_time()
         }
@@ -304,19 +324,55 @@ impl KubeWorker {
         }
     }
 
-    /// Applies a batch of changes to the index, and publishes them unless the start still waits for
-    /// lists.
-    fn apply(&mut self, changes: Vec<(WatchScope, Change)>) {
+    /// Applies the `first` change to the index, and `further` ones that are ready, so that they cost
+    /// one view of the registry. Returns whether this has used up a time slice.
+    fn apply(
+        &mut self,
+        first: ScopedChange,
+        further: &mut (impl Stream<Item = ScopedChange> + Unpin),
+    ) -> bool {
+        let slice_end = clock::now() + TIME_SLICE;
+        self.advance_time();
+
+        let mut next = Some(first);
+        while let Some((scope, TenantChange { namespace, change })) = next {
+            let started_at = clock::now();
+            let changes_records = concerns_records(&change);
+            self.unpublished.pods_changed |= concerns_pod(&change);
+            self.apply_one(&scope, change);
+
+            if let Some(namespace) = namespace {
+                if changes_records {
+                    self.keep_recorded_objects(&namespace);
+                }
+                self.charge_change(&namespace, started_at);
+            }
+            if clock::now() >= slice_end {
+                return true;
+            }
+            next = further.next().now_or_never().flatten();
+        }
+        false
+    }
+
+    fn keep_recorded_objects(&self, namespace: &Arc<str>) {
+        let index = self.kube.index();
+        let keys = index.records.keys(namespace, &self.kube.options.namespace);
+        self.kube.intake.ledger().set_recorded(namespace, keys);
+    }
+
+    fn advance_time(&mut self) {
         if self.is_publishing() {
-            for affected in self.kube.index().advance(clock::now()) {
+            for affected in self.kube.index_mut().advance(clock::now()) {
                 self.unpublished.add(affected);
             }
         }
+    }
 
-        let pods_changed = changes.iter().any(|(_, change)| concerns_pod(change));
-        for (scope, change) in changes {
-            self.apply_one(&scope, change);
-        }
+    /// Publishes the changes of the index, unless the start still waits for lists.
+    async fn publish_changes(&mut self) {
+        self.advance_time();
+        self.follow_ledger();
 
         let may_start = self.start_time().is_some_and(|time| time <= clock::now());
         if !self.is_publishing() && !may_start {
@@ -331,12 +387,13 @@ impl KubeWorker {
             }
         }
 
+        let pods_changed = std::mem::take(&mut self.unpublished.pods_changed);
         if pods_changed || !self.is_publishing() {
             self.find_gateway_workload();
-            let affected = self.kube.index().update_gateway_mesh();
+            let affected = self.kube.index_mut().update_gateway_mesh();
             self.unpublished.functions.extend(affected);
         }
-        self.publish_functions();
+        self.publish_functions().await;
 
         // The readiness blocker is still held only in the first batch that is published.
         let workloads_changed = std::mem::take(&mut self.unpublished.workloads_changed);
@@ -359,51 +416,39 @@ impl KubeWorker {
     }
 
     /// Publishes the changed functions, and then the namespaces in which they are complete.
-    fn publish_functions(&mut self) {
+    async fn publish_functions(&mut self) {
         let namespaces_changed = std::mem::take(&mut self.unpublished.namespaces_changed);
         if namespaces_changed {
             self.update_served_namespaces();
         }
 
         let mut functions = std::mem::take(&mut self.unpublished.functions);
-        functions.extend(self.kube.index().take_policy_changes());
-        functions.extend(self.kube.index().take_exclusion_changes());
-        functions.extend(self.kube.index().operators.take_changes());
-        self.publish(&functions);
+        functions.extend(self.kube.index_mut().take_policy_changes());
+        functions.extend(self.kube.index_mut().take_exclusion_changes());
+        functions.extend(self.kube.index_mut().operators.take_changes());
+        self.turns.extend(functions);
 
-        if namespaces_changed {
-            let listing = self.lists.strict_listing(&self.selected_namespaces());
-            self.kube.registry.set_listing(listing);
-            self.kube.jobs.namespaces_changed();
-            self.kube.switches.namespaces_changed();
+        if !self.is_publishing() {
+            // The start waits for each namespace until that has used up its time.
+            for namespace in self.turns.round() {
+                while self.turns.is_due(&namespace) {
+                    self.take_turn(Arc::clone(&namespace));
+                }
+            }
+            self.finish_joins();
+            return self.publish_listing();
         }
-    }
 
-    fn selected_namespaces(&self) -> BTreeSet<Arc<str>> {
-        let mut selected = self.kube.namespaces.names.clone();
-        selected.extend(self.namespaces.keys().cloned());
-        selected
-    }
-
-    /// Tells the index which namespaces are served, and describes this gateway to their policies.
-    fn update_served_namespaces(&mut self) {
-        let options = &self.kube.options;
-        let selected = self.selected_namespaces();
-
-        let mut index = self.kube.index();
-        let listing = self.lists.listing();
-        log_unlisted_namespaces(index.namespaces.listing(), &listing);
-        let affected = index.set_served(selected.clone(), listing);
-        self.unpublished.functions.extend(affected);
-
-        if let Some(ports) = options.service_ports.clone() {
-            let gateway = PolicyGateway {
-                namespace: options.namespace.clone(),
-                labels: index.pods.labels_of(&options.namespace, &options.pod_name),
-                ports,
-                served: selected.iter().map(ToString::to_string).collect(),
-            };
-            index.policies.set_gateway(gateway);
+        // The functions of a closed namespace must not pass for deleted, or their calls are dropped.
+        if namespaces_changed {
+            self.publish_listing();
+        }
+        for namespace in self.turns.round() {
+            self.take_turn(namespace);
+            self.turns.yield_if_due().await;
+        }
+        if self.finish_joins() {
+            self.publish_listing();
         }
     }
 
@@ -412,46 +457,46 @@ impl KubeWorker {
             Change::Namespace(facts) => self.apply_namespace(*facts),
             Change::NamespaceUnreadable(name, error) => self.namespace_failed(name, &error),
             Change::Workload(workload) => {
-                let affected = self.kube.index().put_workload(*workload);
+                let affected = self.kube.index_mut().put_workload(*workload);
                 self.unpublished.add(affected);
             }
             Change::Pod(facts) => {
-                let affected = self.kube.index().put_pod(*facts);
+                let affected = self.kube.index_mut().put_pod(*facts);
                 self.unpublished.add(affected);
             }
             Change::Records(records) => {
                 if records.has_commands {
                     self.kube.command_seen.notify_one();
                 }
-                let affected = self.kube.index().put_records(records);
+                let affected = self.kube.index_mut().put_records(*records);
                 self.unpublished.functions.extend(affected);
             }
             Change::Claim(claim) => {
-                let affected = self.kube.index().put_claim(*claim);
+                let affected = self.kube.index_mut().put_claim(*claim);
                 self.unpublished.functions.extend(affected);
             }
             Change::Autoscaler(facts) => {
-                let affected = self.kube.index().put_autoscaler(*facts);
+                let affected = self.kube.index_mut().put_autoscaler(*facts);
                 self.unpublished.functions.extend(affected);
             }
             Change::Budget(facts) => {
-                let affected = self.kube.index().put_budget(*facts);
+                let affected = self.kube.index_mut().put_budget(*facts);
                 self.unpublished.functions.extend(affected);
             }
             Change::Service(facts) => {
                 let uid = Uid::clone(&facts.uid);
-                let affected = self.kube.index().set_service(&uid, Some(*facts));
+                let affected = self.kube.index_mut().set_service(&uid, Some(*facts));
                 self.unpublished.functions.extend(affected);
             }
             Change::Ingress(facts) => {
-                let affected = self.kube.index().put_ingress(*facts);
+                let affected = self.kube.index_mut().put_ingress(*facts);
                 self.unpublished.functions.extend(affected);
             }
             Change::SubsetRule(rule) => {
-                let affected = self.kube.index().put_subset_rule(*rule);
+                let affected = self.kube.index_mut().put_subset_rule(*rule);
                 self.unpublished.functions.extend(affected);
             }
-            Change::Policy(facts) => self.kube.index().policies.put(*facts),
+            Change::Policy(facts) => self.kube.index_mut().policies.put(*facts),
             Change::Notice(kind, notice) => self.apply_notice(scope, kind, notice),
         }
     }
@@ -460,6 +505,7 @@ impl KubeWorker {
         let namespace = facts.name;
         let former = self.namespaces.remove(&namespace);
         if former.is_none() {
+            self.kube.intake.ledger().select(&namespace);
             self.unpublished.namespaces_changed = true;
         }
 
@@ -473,11 +519,14 @@ impl KubeWorker {
         };
         self.namespaces.insert(Arc::clone(&namespace), selected);
 
-        let affected = self.kube.index().set_namespace_mesh(&namespace, facts.mesh);
+        let affected = self
+            .kube
+            .index_mut()
+            .set_namespace_mesh(&namespace, facts.mesh);
         self.unpublished.functions.extend(affected);
         let affected = self
             .kube
-            .index()
+            .index_mut()
             .set_namespace(&namespace, facts.annotations);
         self.unpublished.functions.extend(affected);
         self.stop_awaiting(&WatchScope::Namespace(namespace), WatchedKind::Namespace);
@@ -489,7 +538,7 @@ impl KubeWorker {
         }
 
         if error.code() == Some(FORBIDDEN) {
-            self.kube.index().namespaces.note_unreadable(&namespace);
+            self.kube.index_mut().namespaces.note_unreadable(&namespace);
             self.stop_awaiting(&WatchScope::Namespace(namespace), WatchedKind::Namespace);
         }
     }
@@ -503,7 +552,10 @@ impl KubeWorker {
 
         let name = Arc::clone(name);
         self.namespaces.remove(&name);
-        let affected = self.kube.index().remove_namespace(&name);
+        if !self.kube.namespaces.names.contains(&name) {
+            self.kube.intake.ledger().deselect(&name);
+        }
+        let affected = self.kube.index_mut().remove_namespace(&name);
         self.unpublished.functions.extend(affected);
         self.unpublished.namespaces_changed = true;
     }
@@ -524,33 +576,33 @@ impl KubeWorker {
             WatchedKind::Namespace => self.remove_namespace(uid),
             WatchedKind::Workloads(_) => {
                 self.announced.remove(uid);
-                unpublished.add(kube.index().remove_workload(uid));
+                unpublished.add(kube.index_mut().remove_workload(uid));
             }
-            WatchedKind::Policies => kube.index().policies.remove(uid),
-            WatchedKind::Pods => unpublished.add(kube.index().remove_pod(uid)),
-            WatchedKind::Autoscalers => unpublished.add(kube.index().remove_autoscaler(uid)),
+            WatchedKind::Policies => kube.index_mut().policies.remove(uid),
+            WatchedKind::Pods => unpublished.add(kube.index_mut().remove_pod(uid)),
+            WatchedKind::Autoscalers => unpublished.add(kube.index_mut().remove_autoscaler(uid)),
             WatchedKind::Records => {
-                let affected = kube.index().remove_records(uid);
+                let affected = kube.index_mut().remove_records(uid);
                 unpublished.functions.extend(affected);
             }
             WatchedKind::Claims => {
-                let affected = kube.index().remove_claim(uid);
+                let affected = kube.index_mut().remove_claim(uid);
                 unpublished.functions.extend(affected);
             }
             WatchedKind::Budgets => {
-                let affected = kube.index().remove_budget(uid);
+                let affected = kube.index_mut().remove_budget(uid);
                 unpublished.functions.extend(affected);
             }
             WatchedKind::DestinationRules => {
-                let affected = kube.index().remove_subset_rule(uid);
+                let affected = kube.index_mut().remove_subset_rule(uid);
                 unpublished.functions.extend(affected);
             }
             WatchedKind::Ingresses => {
-                let affected = kube.index().remove_ingress(uid);
+                let affected = kube.index_mut().remove_ingress(uid);
                 unpublished.functions.extend(affected);
             }
             WatchedKind::Services => {
-                let affected = kube.index().set_service(uid, None);
+                let affected = kube.index_mut().set_service(uid, None);
                 unpublished.functions.extend(affected);
             }
         }
@@ -558,6 +610,9 @@ impl KubeWorker {
 
     fn list_completed(&mut self, scope: &WatchScope, kind: WatchedKind) {
         self.stop_awaiting(scope, kind);
+        if kind == WatchedKind::Namespace {
+            self.kube.intake.start_watches();
+        }
         let WatchScope::Namespace(namespace) = scope else {
             return;
         };
@@ -566,7 +621,7 @@ impl KubeWorker {
             self.kube.switches.services_listed(namespace);
         }
         if kind == WatchedKind::Policies {
-            self.kube.index().policies.note_listed(namespace);
+            self.kube.index_mut().policies.note_listed(namespace);
         }
     }
 
@@ -626,7 +681,7 @@ impl KubeWorker {
             // A denied watch is followed by a list, so the last known policies stay until then.
             WatchedKind::Policies => {
                 if let watcher::Error::InitialListFailed(_) = error {
-                    self.kube.index().policies.note_unlisted(namespace);
+                    self.kube.index_mut().policies.note_unlisted(namespace);
                     self.stop_awaiting(scope, kind);
                 }
             }
@@ -669,10 +724,8 @@ impl KubeWorker {
     }
 
     fn apply_probe(&mut self, uid: &Uid, result: ProbeResult) {
-        let affected = self.kube.index().put_probe_result(uid, result);
-        if self.is_publishing() {
-            self.publish(&affected.function.into_iter().collect());
-        }
+        let affected = self.kube.index_mut().put_probe_result(uid, result);
+        self.unpublished.add(affected);
     }
 
     fn has_frozen_pods_to_check(&self) -> bool {
@@ -682,20 +735,21 @@ impl KubeWorker {
     fn check_frozen_pods(&mut self) {
         let mut changed = self.resizer.reconcile_all();
         changed.append(&mut self.thaws.check_all(&self.kube));
-        self.publish(&changed);
+        self.unpublished.functions.extend(changed);
     }
 
     /// Brings the registry, the probes and the Events up to date with the index.
-    fn publish(&mut self, functions: &BTreeSet<FunctionId>) {
+    fn publish(&mut self, plans: BTreeMap<FunctionId, Option<FunctionPlan>>) {
+        let functions: BTreeSet<_> = plans.keys().cloned().collect();
         if functions.is_empty() {
             return;
         }
 
         // Nothing may be awaited between the reports and the plans: other tasks of this thread
         // would see a new spec with the former plan.
-        let with_host_changes = self.publish_reports(functions);
-        for id in functions {
-            self.publish_details(id);
+        let with_host_changes = self.publish_reports(&functions);
+        for (id, plan) in plans {
+            self.publish_details(&id, plan);
         }
         self.kube.switches.changed(functions.iter().cloned());
 
@@ -733,11 +787,10 @@ impl KubeWorker {
     }
 
     /// Updates a function's plan, its resources and the tasks that follow its pods.
-    fn publish_details(&mut self, id: &FunctionId) {
+    fn publish_details(&mut self, id: &FunctionId, plan: Option<FunctionPlan>) {
         let index = self.kube.index();
         self.resizer.track_pods(&index, id);
         self.thaws.track(&index, id);
-        let plan = index.plan(id);
         let resources = index.replicas(id).resources();
         let probe_targets = index.replicas(id).probe_targets();
         let initial_delay = index.replicas(id).initial_delay();
@@ -813,7 +866,7 @@ impl KubeWorker {
             return;
         }
 
-        let mut index = kube.index();
+        let mut index = kube.index_mut();
         let owner = index
             .pods
             .controller_of(&kube.options.namespace, &kube.options.pod_name);
@@ -937,20 +990,11 @@ fn kinds_to_watch(options: &KubeOptions) -> Vec<WatchedKind> {
     kinds
 }
 
-/// Logs the namespaces that a start has left out, and those that have caught up since.
-fn log_unlisted_namespaces(former: &Listing, current: &Listing) {
-    if *former == Listing::Nothing {
-        for namespace in current.unlisted() {
-            tracing::warn!(
-                %namespace,
-                "failed to list a namespace; serving the others, and will retry (if it was deleted, \
-                 remove it from SlimFaas__Namespaces)"
-            );
-        }
-    }
-    for namespace in former.unlisted().filter(|name| current.covers(name)) {
-        tracing::info!(%namespace, "listed a namespace; serving it now");
-    }
+fn concerns_records(change: &Change) -> bool {
+    matches!(
+        change,
+        Change::Records(_) | Change::Notice(WatchedKind::Records, WatchNotice::Gone(_))
+    )
 }
 
 fn concerns_pod(change: &Change) -> bool {

@@ -5,19 +5,23 @@
 //! state. kube's `Controller` does not fit, since it would not reconcile an object during its write
 //! or its backoff, while a switch must go on answering the scaler.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use slimfaas_kube_objects::client::{RequestError, with_timeout};
+use slimfaas_model::share::{Headroom, Share};
 use slimfaas_platform::clock::Instant;
 use slimfaas_platform::{clock, workers};
 use tokio::task::JoinSet;
 
 /// The writes to objects with keys `K`. Writes with an equal `W` count as the same.
 pub(crate) struct WriteQueue<K, W> {
+    /// The limit for one namespace. All together get twice as much.
     in_flight_max: usize,
     tasks: JoinSet<FinishedWrite<K, W>>,
-    in_flight: BTreeSet<K>,
+    /// The namespace of each object with a write in flight.
+    in_flight: BTreeMap<K, Arc<str>>,
     postponed: BTreeMap<K, PostponedWrite<W>>,
 }
 
@@ -41,25 +45,26 @@ where
         Self {
             in_flight_max,
             tasks: JoinSet::new(),
-            in_flight: BTreeSet::new(),
+            in_flight: BTreeMap::new(),
             postponed: BTreeMap::new(),
         }
     }
 
-    /// Sends the `request` of a write, unless the queue is full, the object has a write in flight,
-    /// or this write is postponed.
+    /// Sends the `request` of a write, unless its namespace has used up its share, the object has
+    /// a write in flight, or this write is postponed.
     pub(crate) fn offer<E: Into<RequestError> + 'static>(
         &mut self,
+        namespace: &str,
         key: K,
         write: W,
         request: impl Future<Output = Result<(), E>> + Send + 'static,
     ) {
-        let is_full = self.in_flight.len() >= self.in_flight_max;
-        if is_full || self.in_flight.contains(&key) || self.is_postponed(&key, &write) {
+        let is_full = !self.share_of(namespace).admits(1);
+        if is_full || self.in_flight.contains_key(&key) || self.is_postponed(&key, &write) {
             return;
         }
 
-        self.in_flight.insert(key.clone());
+        self.in_flight.insert(key.clone(), namespace.into());
         let response = with_timeout(request);
         self.tasks.spawn(async move {
             let result = response.await;
@@ -83,6 +88,16 @@ where
         self.postponed.insert(key, PostponedWrite { write, until });
     }
 
+    fn share_of(&self, namespace: &str) -> Share {
+        let held = self
+            .in_flight
+            .values()
+            .filter(|other| ***other == *namespace)
+            .count();
+        Share::new(2 * self.in_flight_max as u64, self.in_flight.len() as u64)
+            .leaving(Headroom::Half, held as u64)
+    }
+
     fn is_postponed(&self, key: &K, write: &W) -> bool {
         self.postponed
             .get(key)
@@ -99,7 +114,7 @@ mod tests {
     /// Offers all writes at once, and returns those that were sent.
     async fn sent(queue: &mut WriteQueue<char, u8>, writes: &[(char, u8)]) -> Vec<(char, u8)> {
         for &(key, write) in writes {
-            queue.offer(key, write, ready(Ok::<_, RequestError>(())));
+            queue.offer("shop", key, write, ready(Ok::<_, RequestError>(())));
         }
 
         let mut sent = Vec::new();
@@ -111,7 +126,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn limits_the_writes_per_object_and_in_total() {
+    async fn limits_the_writes_per_object_and_per_namespace() {
         let mut queue = WriteQueue::new(2);
 
         let first = sent(&mut queue, &[('a', 1), ('a', 2), ('b', 1), ('c', 1)]).await;
@@ -138,9 +153,28 @@ mod tests {
     async fn a_write_without_a_response_times_out() {
         let mut queue = WriteQueue::new(1);
 
-        queue.offer('a', 1, pending::<kube::Result<()>>());
+        queue.offer("shop", 'a', 1, pending::<kube::Result<()>>());
         let finished = queue.next_finished().await.unwrap();
 
         assert!(matches!(finished.result, Err(RequestError::Timeout)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_stalled_writes_of_two_namespaces_leave_room_for_a_third() {
+        let mut queue = WriteQueue::new(8);
+        for namespace in ["flood", "deluge"] {
+            for number in 0..100 {
+                queue.offer(
+                    namespace,
+                    (namespace, number),
+                    (),
+                    pending::<kube::Result<()>>(),
+                );
+            }
+        }
+
+        queue.offer("shop", ("shop", 0), (), ready(Ok::<_, RequestError>(())));
+
+        assert_eq!(queue.next_finished().await.unwrap().key, ("shop", 0));
     }
 }

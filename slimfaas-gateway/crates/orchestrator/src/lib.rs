@@ -4,6 +4,7 @@
 
 pub mod jobs;
 pub mod logs;
+pub mod pacer;
 pub mod probe;
 mod scaling;
 pub mod seen_runs;

@@ -126,6 +126,20 @@ pub async fn wait_ready(
     probe: &Probe,
     policy: StartPolicy,
 ) -> Result<(), NeverReady> {
+    wait_ready_paced(address, probe, policy, || Duration::ZERO).await
+}
+
+/// Like [`wait_ready`], with a pause of at least `interval_min` after each failed probe.
+///
+/// # Errors
+///
+/// Fails with the last probe error if the startup timeout expires.
+pub async fn wait_ready_paced(
+    address: &Address,
+    probe: &Probe,
+    policy: StartPolicy,
+    interval_min: impl Fn() -> Duration,
+) -> Result<(), NeverReady> {
     let started_at = clock::now();
     let response_timeout = policy.response_timeout;
     let connect_timeout = START_CONNECT_TIMEOUT.min(response_timeout);
@@ -135,7 +149,7 @@ pub async fn wait_ready(
     let probe_until_ready = async {
         while let Err(error) = attempt(address, probe, connect_timeout, response_timeout).await {
             last_error = error;
-            sleep(probe_interval(started_at.elapsed())).await;
+            sleep(probe_interval(started_at.elapsed()).max(interval_min())).await;
         }
     };
 

@@ -13,16 +13,52 @@ pub enum Listing {
     AllExcept(BTreeMap<Arc<str>, ListState>),
 }
 
-/// The state of a first list that is not complete.
+/// The reason why some objects of a namespace are unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ListState {
-    /// The namespace is served, but the list of a custom kind has failed. It is retried, although
-    /// nothing waits for it.
+    /// The list of a custom kind has failed, or the namespace has only just opted in. No request
+    /// waits for the rest.
     Partial,
     /// The list is in progress, or is retried after a failure.
     Pending,
     /// RBAC has denied the list, as it does in a deleted namespace. It is retried too.
     Denied,
+    /// The namespace exceeds its budget. It has no functions, and nothing in it sleeps.
+    NotEvaluable(Excess),
+}
+
+/// The part of its budget that a namespace exceeds. The message includes the remedy.
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error, strum::IntoStaticStr,
+)]
+#[strum(serialize_all = "snake_case")]
+pub enum Excess {
+    /// The memory for all its objects.
+    #[error(
+        "its objects exceed its share of the gateway's memory; delete large or unused objects, or \
+         raise the gateway's memory limit"
+    )]
+    Memory,
+    /// The size of one object.
+    #[error(
+        "one of its objects is too large to read; shrink or delete it (the gateway's log names it)"
+    )]
+    ObjectSize,
+    /// The work of matching selectors against workloads.
+    #[error(
+        "matching its NetworkPolicies and Services against its workloads takes too much work; \
+         simplify the policies, or split the namespace"
+    )]
+    Selectors,
+    /// The work of one scaling decision.
+    #[error(
+        "its groups or its chains of SlimFaas/DependsOn are too large; use smaller groups and \
+         fewer dependencies, or split the namespace"
+    )]
+    Dependencies,
+    /// The time for applying its changes.
+    #[error("its objects change too often; stop the client that keeps rewriting them")]
+    Churn,
 }
 
 impl Listing {
@@ -35,6 +71,27 @@ impl Listing {
             Self::Nothing => false,
             Self::AllExcept(unlisted) => !unlisted.contains_key(namespace),
         }
+    }
+
+    /// Returns why a namespace is left out, while others are listed.
+    pub fn state(&self, namespace: &str) -> Option<ListState> {
+        match self {
+            Self::Nothing => None,
+            Self::AllExcept(unlisted) => unlisted.get(namespace).copied(),
+        }
+    }
+
+    /// Returns the reason if a namespace is not evaluable.
+    pub fn excess(&self, namespace: &str) -> Option<Excess> {
+        match self.state(namespace)? {
+            ListState::NotEvaluable(excess) => Some(excess),
+            ListState::Partial | ListState::Pending | ListState::Denied => None,
+        }
+    }
+
+    /// Returns whether a namespace is covered or not evaluable, so that no list will add functions.
+    pub fn is_settled(&self, namespace: &str) -> bool {
+        self.covers(namespace) || self.excess(namespace).is_some()
     }
 
     /// Returns whether further objects are expected soon, in any namespace. A denied namespace does

@@ -44,6 +44,11 @@ pub fn register(instruments: &Instruments, registry: &Arc<Registry>) {
         "1 for a namespace in which some or all workloads could not be listed.",
         unlisted_namespaces,
     );
+    instruments.observe(Arc::clone(registry)).gauge(
+        "slimfaas_namespace_not_evaluable",
+        "1 for a namespace that exceeds its budget, and therefore stays awake without functions.",
+        namespaces_over_budget,
+    );
 
     let instruments = instruments.per_workload();
     register_calls(&instruments, registry);
@@ -53,8 +58,24 @@ pub fn register(instruments: &Instruments, registry: &Arc<Registry>) {
 }
 
 fn unlisted_namespaces(registry: &Arc<Registry>, series: &Series<'_>) {
-    for namespace in registry.view().listing().unlisted() {
-        series.observe(&[KeyValue::new("namespace", Arc::clone(namespace))], true);
+    let view = registry.view();
+    for namespace in view.listing().unlisted() {
+        if view.listing().excess(namespace).is_none() {
+            series.observe(&[KeyValue::new("namespace", Arc::clone(namespace))], true);
+        }
+    }
+}
+
+fn namespaces_over_budget(registry: &Arc<Registry>, series: &Series<'_>) {
+    let view = registry.view();
+    for namespace in view.listing().unlisted() {
+        if let Some(excess) = view.listing().excess(namespace) {
+            let labels = [
+                KeyValue::new("namespace", Arc::clone(namespace)),
+                KeyValue::new("reason", <&str>::from(excess)),
+            ];
+            series.observe(&labels, true);
+        }
     }
 }
 

@@ -153,6 +153,11 @@ impl View {
         &self.listing
     }
 
+    /// Returns the gateway's own namespace.
+    pub fn own_namespace(&self) -> &Arc<str> {
+        &self.own_namespace
+    }
+
     /// Returns whether the orchestrator has published its first list.
     pub fn has_started(&self) -> bool {
         *self.listing != Listing::Nothing

@@ -252,9 +252,10 @@ impl ScaleAgenda {
         self.deadlines.first().map(|(deadline, _)| *deadline)
     }
 
-    /// Decides for all functions whose decision may have changed, in the order of their ids.
-    pub(crate) fn decide(
+    /// Decides for the `due` functions, their dependencies and their groups, in the order of their ids.
+    pub(crate) fn decide_for(
         &mut self,
+        due: &[FunctionId],
         now: Moment,
         orchestrator: &dyn Orchestrator,
     ) -> Vec<(Arc<Function>, Decision)> {
@@ -262,7 +263,7 @@ impl ScaleAgenda {
 
         let mut groups = BTreeSet::new();
         let mut others = Vec::new();
-        for id in self.take_due(now.at) {
+        for id in self.with_dependencies(due) {
             if let Some(group) = self.functions.group_of(&id) {
                 groups.insert(group);
             } else {
@@ -288,8 +289,8 @@ impl ScaleAgenda {
         decisions
     }
 
-    /// Takes the functions that changed or reached their deadline, with all their dependencies.
-    fn take_due(&mut self, now: Instant) -> BTreeSet<FunctionId> {
+    /// Takes the functions that changed or reached their deadline, in the order of their ids.
+    pub(crate) fn take_due(&mut self, now: Instant) -> Vec<FunctionId> {
         while let Some((deadline, id)) = self.deadlines.first()
             && *deadline <= now
         {
@@ -297,12 +298,15 @@ impl ScaleAgenda {
             self.set_deadline(&id, None);
             self.due.insert(id);
         }
+        std::mem::take(&mut self.due).into_iter().collect()
+    }
 
+    fn with_dependencies(&self, ids: &[FunctionId]) -> BTreeSet<FunctionId> {
         // Unlike `collect`, this does not buffer the duplicates, whose number can be quadratic.
         let mut due = BTreeSet::new();
-        for id in std::mem::take(&mut self.due) {
-            due.extend(self.graph.dependencies(&id).into_iter().cloned());
-            due.insert(id);
+        for id in ids {
+            due.extend(self.graph.dependencies(id).into_iter().cloned());
+            due.insert(id.clone());
         }
         due
     }
@@ -1062,7 +1066,7 @@ mod tests {
             }
 
             self.complete.recheck_all();
-            let complete = self.complete.decide(now, &Empty).into_iter();
+            let complete = decide_due(&mut self.complete, now).into_iter();
             let complete: BTreeMap<_, _> = complete
                 .map(|(function, decision)| (function.id.clone(), decision.replicas))
                 .collect();
@@ -1085,7 +1089,7 @@ mod tests {
 
         fn decide(&mut self, now: Moment) {
             loop {
-                let decisions = self.incremental.decide(now, &Empty);
+                let decisions = decide_due(&mut self.incremental, now);
                 for (function, decision) in &decisions {
                     self.incremental
                         .set_deadline(&function.id, decision.next.map(|next| self.now + next));
@@ -1122,5 +1126,10 @@ mod tests {
                 world.apply(step);
             }
         }
+    }
+
+    fn decide_due(agenda: &mut ScaleAgenda, now: Moment) -> Vec<(Arc<Function>, Decision)> {
+        let due = agenda.take_due(now.at);
+        agenda.decide_for(&due, now, &Empty)
     }
 }

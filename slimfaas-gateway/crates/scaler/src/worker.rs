@@ -8,6 +8,7 @@ use std::time::Duration;
 use chrono::{DateTime, Utc};
 use futures::future::BoxFuture;
 use slimfaas_model::function::FunctionId;
+use slimfaas_orchestrator::pacer::NamespacePacer;
 use slimfaas_orchestrator::{Orchestrator, ScaleError, Scaling};
 use slimfaas_platform::clock::{self, Instant, Tick};
 use slimfaas_registry::Registry;
@@ -68,6 +69,7 @@ pub struct Scaler {
     leadership: Leadership,
     wall_clock: Box<dyn Fn() -> DateTime<Utc> + Send + Sync>,
     agenda: ScaleAgenda,
+    pacer: NamespacePacer,
     attempts: ScaleAttempts,
     requests: JoinSet<ScaleResult>,
     peers: Option<Arc<dyn CordonPeers>>,
@@ -112,8 +114,10 @@ impl Scaler {
         wake: WakeHandle,
         awake_when_never_called: bool,
     ) -> Self {
+        let pacer = NamespacePacer::new(registry.view().own_namespace());
         Self {
             registry,
+            pacer,
             generation: 0,
             orchestrator,
             observer,
@@ -238,7 +242,7 @@ impl Scaler {
             utc: (self.wall_clock)(),
         };
 
-        let mut decisions = self.agenda.decide(moment, &*self.orchestrator);
+        let mut decisions = self.decide_by_namespace(moment);
         for (function, decision) in &mut decisions {
             let role = self.leadership.role();
             self.agenda
@@ -246,6 +250,28 @@ impl Scaler {
             self.publish(function, decision, now);
             self.log_blocked(&function.id, decision, now);
             self.act(function, decision, now);
+        }
+        decisions
+    }
+
+    /// Decides for the functions that are due, and postpones those of a namespace that has used up
+    /// its time. No group and no dependency spans namespaces.
+    fn decide_by_namespace(&mut self, now: Moment) -> Vec<(Arc<Function>, Decision)> {
+        let due = self.agenda.take_due(now.at);
+
+        let mut decisions = Vec::new();
+        for ids in due.chunk_by(|one, other| one.namespace == other.namespace) {
+            let namespace = &ids[0].namespace;
+            let delay = self.pacer.delay(namespace, now.at);
+            if delay.is_zero() {
+                let started_at = clock::now();
+                decisions.extend(self.agenda.decide_for(ids, now, &*self.orchestrator));
+                self.pacer.charge(namespace, started_at, clock::now());
+            } else {
+                for id in ids {
+                    self.agenda.set_deadline(id, Some(now.at + delay));
+                }
+            }
         }
         decisions
     }

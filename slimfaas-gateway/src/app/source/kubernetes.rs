@@ -8,6 +8,7 @@ use slimfaas_config::url_template::UrlError;
 use slimfaas_coordination::PeerDiscovery;
 use slimfaas_kubernetes::{ConnectError, GatewaySecret, KubeOptions, KubeOrchestrator};
 use slimfaas_peer::key::{self, KeySource, Keys};
+use slimfaas_platform::resources::ProcessResources;
 use slimfaas_registry::Registry;
 use slimfaas_scaler::WakeHandle;
 use tokio::sync::watch;
@@ -55,6 +56,7 @@ fn kube_options(config: &Config) -> Result<KubeOptions, UrlError> {
         service_ports: config.service_ports.clone(),
         release_percent: config.release_percent,
         configured_jobs: config.jobs_configuration.jobs.keys().cloned().collect(),
+        memory_limit: ProcessResources::of_process().memory,
     })
 }
 

@@ -164,6 +164,7 @@ fn options(config: &Config, ordinal: usize) -> KubeOptions {
         service_ports: config.service_ports.clone(),
         release_percent: 0,
         configured_jobs: Vec::new(),
+        memory_limit: None,
     }
 }
 

@@ -91,7 +91,7 @@ impl Resizer {
 
         let mut changed = BTreeSet::new();
         for function in functions {
-            let mut index = kube.index();
+            let mut index = kube.index_mut();
             for (uid, state) in self.reconcile(&index, function, now) {
                 let has_changed = index.pods.set_resize_state(&uid, state);
                 if has_changed {
@@ -157,7 +157,7 @@ impl Resizer {
         };
         let kind = action.kind();
         let request = send(self.kube.clients.background.clone(), key.clone(), action);
-        self.writes.offer(key, kind, request);
+        self.writes.offer(&function.namespace, key, kind, request);
     }
 
     /// Records the end of a write, and reports evictions and new errors.

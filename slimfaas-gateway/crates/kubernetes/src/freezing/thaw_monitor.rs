@@ -38,7 +38,7 @@ impl ThawMonitor {
         let mut changed = BTreeSet::new();
         for function in self.functions.iter().filter_map(|id| view.function(id)) {
             let thaw_status = |pod: &str| function.live.freezing.thaw_status(pod);
-            if kube.index().check_thaws(&function.id, thaw_status, now) {
+            if kube.index_mut().check_thaws(&function.id, thaw_status, now) {
                 changed.insert(function.id.clone());
             }
         }

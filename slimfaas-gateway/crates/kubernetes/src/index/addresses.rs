@@ -199,7 +199,7 @@ impl AddressSources<'_> {
     }
 
     fn has_other_backend(&self, own: &Workload, service: &ServiceFacts) -> bool {
-        let selected = self.services.selected_workloads(&service.uid);
+        let selected = self.services.selected_workloads(service);
         let mut others = selected
             .filter(|uid| **uid != own.uid)
             .filter_map(|uid| self.workloads.get(uid));

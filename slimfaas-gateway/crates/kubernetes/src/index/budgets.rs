@@ -9,12 +9,14 @@ use slimfaas_kube_objects::workload::Workload;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::spec::FunctionSpec;
 
+use super::multi_map::MultiMap;
 use super::workloads::WorkloadIndex;
 use crate::record_rules;
 
 #[derive(Default)]
 pub(super) struct DisruptionBudgets {
     by_uid: BTreeMap<Uid, BudgetFacts>,
+    by_namespace: MultiMap<String, Uid>,
 }
 
 impl DisruptionBudgets {
@@ -29,18 +31,21 @@ impl DisruptionBudgets {
             return Vec::new();
         }
 
-        let mut affected = self.remove(workloads, &budget.uid);
-        affected.extend(functions_under(workloads, &budget));
+        let affected = freezing_functions(workloads, &budget.namespace);
+        self.by_namespace
+            .insert(budget.namespace.clone(), Uid::clone(&budget.uid));
         self.by_uid.insert(Uid::clone(&budget.uid), budget);
         affected
     }
 
     /// Removes a budget and returns the affected functions.
     pub(super) fn remove(&mut self, workloads: &WorkloadIndex, uid: &Uid) -> Vec<FunctionId> {
-        match self.by_uid.remove(uid) {
-            Some(budget) => functions_under(workloads, &budget),
-            None => Vec::new(),
-        }
+        let Some(budget) = self.by_uid.remove(uid) else {
+            return Vec::new();
+        };
+
+        self.by_namespace.remove(&budget.namespace, uid);
+        freezing_functions(workloads, &budget.namespace)
     }
 
     /// Returns the name of a budget that would allow no eviction of a function's frozen pods. Other
@@ -54,19 +59,18 @@ impl DisruptionBudgets {
         spec.freeze_for?;
         let replicas = frozen_replicas(autoscalers, workload, spec);
 
-        self.by_uid
-            .values()
+        self.by_namespace
+            .get(&workload.id.namespace.to_string())
+            .filter_map(|uid| self.by_uid.get(uid))
             .find(|budget| budget.applies_to(workload) && !budget.allows_eviction(replicas))
             .map(|budget| budget.name.as_str())
     }
 }
 
-fn functions_under(workloads: &WorkloadIndex, budget: &BudgetFacts) -> Vec<FunctionId> {
-    workloads
-        .in_namespace(&budget.namespace)
-        .filter(|tracked| tracked.parsed.is_some() && budget.applies_to(&tracked.workload))
-        .map(|tracked| tracked.workload.id.clone())
-        .collect()
+/// Returns the functions that any budget can affect. Its selector may be large, so it is matched
+/// only by their plans, which are resolved in turns.
+fn freezing_functions(workloads: &WorkloadIndex, namespace: &str) -> Vec<FunctionId> {
+    workloads.functions_where(namespace, |_, parsed| parsed.spec.freeze_for.is_some())
 }
 
 /// Returns the replicas that the scaler keeps frozen: those that a call would start.

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use slimfaas_ebpf::contract::NameDigest;
 use slimfaas_kube_objects::object::JOB;
 use slimfaas_kube_objects::pod::PodFacts;
+use slimfaas_kube_objects::services::ServiceFacts;
 use slimfaas_model::access::caller::Caller;
 use slimfaas_model::access::visibility::Trust;
 
@@ -70,33 +71,36 @@ impl CallerSources<'_> {
 }
 
 /// Returns whether a pod or a Service of a restricted function or of a member has this address.
+/// In a namespace that is not evaluable, any pod or Service may belong to one.
 pub(super) fn leads_to_private_function(
+    namespaces: &NamespaceIndex,
     workloads: &WorkloadIndex,
     pods: &PodIndex,
     services: &ServiceIndex,
     ip: IpAddr,
 ) -> bool {
-    let with_pod = pods.all_at(ip).filter_map(|pod| workloads.function_of(pod));
-    let proxied = services
-        .functions_named_at(ip)
-        .filter_map(|id| workloads.parsed_function(id));
+    let is_unknown = |namespace: &str| namespaces.listing().excess(namespace).is_some();
 
-    with_pod
-        .chain(functions_selected_at(workloads, ip))
-        .chain(proxied)
-        .any(|parsed| parsed.spec.is_restricted() || parsed.spec.is_tcp || !parsed.spec.has_routes)
+    let has_private_pod = pods.all_at(ip).any(|pod| {
+        is_unknown(&pod.namespace) || workloads.function_of(pod).is_some_and(is_private)
+    });
+    has_private_pod
+        || services.at(ip).any(|service| {
+            is_unknown(&service.namespace) || has_private_backend(workloads, service)
+        })
 }
 
-/// Returns the functions that a Service with this cluster IP selects.
-fn functions_selected_at(
-    workloads: &WorkloadIndex,
-    ip: IpAddr,
-) -> impl Iterator<Item = &ParsedFunction> {
-    let functions = workloads
-        .iter()
-        .filter_map(|tracked| tracked.parsed.as_ref());
-    functions.filter(move |parsed| {
-        let mut services = parsed.services.iter();
-        services.any(|service| service.traits.addresses.contains(&ip))
-    })
+fn has_private_backend(workloads: &WorkloadIndex, service: &ServiceFacts) -> bool {
+    if let Some(id) = &service.function {
+        return workloads.parsed_function(id).is_some_and(is_private);
+    }
+
+    workloads
+        .in_namespace(&service.namespace)
+        .filter(|tracked| tracked.parsed.as_ref().is_some_and(is_private))
+        .any(|tracked| tracked.workload.is_selected_by(service))
+}
+
+fn is_private(parsed: &ParsedFunction) -> bool {
+    parsed.spec.is_restricted() || parsed.spec.is_tcp || !parsed.spec.has_routes
 }

@@ -8,7 +8,7 @@ use slimfaas_model::scaling::group::GroupId;
 use slimfaas_registry::listing::Listing;
 
 /// The namespaces that a gateway serves at one time.
-#[derive(Clone)]
+#[derive(Clone, PartialEq, Eq)]
 pub(crate) struct ServedNamespaces {
     /// The namespaces whose workloads can be functions; `None` for all.
     pub(crate) names: Option<BTreeSet<Arc<str>>>,
@@ -129,8 +129,8 @@ impl NamespaceIndex {
 
     /// Returns whether the objects and the annotations of a namespace are known. If not, any of its
     /// workloads may be a function or a member.
-    pub(crate) fn knows(&self, name: &str) -> bool {
-        self.served.listing.covers(name) && self.is_readable(name)
+    pub(super) fn knows(&self, name: &str) -> bool {
+        self.served.listing.is_settled(name) && self.is_readable(name)
     }
 
     fn is_readable(&self, namespace: &str) -> bool {

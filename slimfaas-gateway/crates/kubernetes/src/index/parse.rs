@@ -26,6 +26,10 @@ pub(super) fn function(
     workload: &Workload,
     last_good: Option<&FunctionSpec>,
 ) -> Option<ParsedFunction> {
+    if !namespaces.serves(&workload.id.namespace) {
+        return None;
+    }
+
     let function = workload.function.as_ref()?;
     let effective = effective_annotations(namespaces, gateways, workload)?;
     let (mut spec, mut problems) = annotations::parse_with_last_good(&effective, last_good);
@@ -55,6 +59,17 @@ pub(super) fn function(
     })
 }
 
+/// Returns the spec that a workload would have if its namespace were served. This needs no join.
+pub(super) fn spec(
+    namespaces: &NamespaceIndex,
+    gateways: &GatewayFacts,
+    workload: &Workload,
+) -> Option<Arc<FunctionSpec>> {
+    let effective = effective_annotations(namespaces, gateways, workload)?;
+    let (spec, _problems) = annotations::parse_with_last_good(&effective, None);
+    Some(Arc::new(spec))
+}
+
 /// Returns the annotations that apply to a workload, including those of its namespace, or
 /// `None` if it is neither a function nor a member.
 fn effective_annotations(
@@ -63,7 +78,7 @@ fn effective_annotations(
     workload: &Workload,
 ) -> Option<BTreeMap<String, String>> {
     let is_gateway = gateways.workload() == Some(&workload.as_owner());
-    if is_gateway || !namespaces.serves(&workload.id.namespace) {
+    if is_gateway {
         return None;
     }
 

@@ -18,7 +18,7 @@ use super::pods::PodIndex;
 use super::policies::NetworkPolicies;
 use super::replicas::FunctionReplicas;
 use super::services::ServiceIndex;
-use super::workloads::{ParsedFunction, TrackedWorkload, WorkloadIndex};
+use super::workloads::{ParsedFunction, TrackedWorkload, WorkloadIndex, function_ids};
 
 /// The parts of the index on which plans depend.
 pub(super) struct PlanSources<'a> {
@@ -80,6 +80,15 @@ impl PlanSources<'_> {
         };
         adjust(&mut input);
         Some(FunctionPlan::resolve(&input))
+    }
+
+    /// Returns the members whose plans depend on whether another member can wake their group.
+    pub(super) fn members_woken_by_others(&self, namespace: &str) -> Vec<FunctionId> {
+        let workloads = self.workloads.in_namespace(namespace);
+        function_ids(
+            workloads
+                .filter(|tracked| group_of(tracked).is_some() && !self.can_wake_group(tracked)),
+        )
     }
 
     /// Returns whether a function is the member of a group that nothing could wake.

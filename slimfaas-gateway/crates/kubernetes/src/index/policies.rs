@@ -20,15 +20,22 @@ use slimfaas_kube_objects::pod::PodFacts;
 use slimfaas_kube_objects::workload::Workload;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::plan::PolicyConflict;
+use slimfaas_model::share::Tally;
+use slimfaas_registry::listing::Listing;
 use slimfaas_registry::{PolicyQuery, PolicyVerdict};
 
 use super::gateways::ThisGateway;
 use super::namespaces::NamespaceIndex;
 use super::pods::{PodIndex, digest};
-use super::workloads::{ParsedFunction, WorkloadIndex};
+use super::work::UNINTERRUPTED_STEPS_MAX;
+use super::workloads::{ParsedFunction, WorkloadIndex, function_ids};
 
-/// Maximum number of policies of one namespace that are evaluated. More count as unreadable.
-const POLICIES_MAX: usize = 256;
+/// Maximum steps for the policies of one end of a connection, which a traffic thread evaluates.
+/// Policies that need more count as unreadable.
+const CONNECTION_STEPS_MAX: usize = 50_000;
+
+/// Bytes of a pod's labels that are searched in one step.
+const LABEL_BYTES_PER_STEP: usize = 128;
 
 /// Maximum number of ports that a plan examines. Connections to further ones are still checked.
 const PORTS_MAX: usize = 64;
@@ -37,6 +44,7 @@ const PORTS_MAX: usize = 64;
 const NEW_PODS_MAX: usize = 64;
 
 /// The gateways, as policies see them.
+#[derive(PartialEq, Eq)]
 pub struct PolicyGateway {
     /// Namespace of the gateways' pods.
     pub namespace: String,
@@ -62,6 +70,10 @@ impl PolicyGateway {
 #[derive(Default)]
 pub(crate) struct NetworkPolicies {
     by_namespace: BTreeMap<NameDigest, BTreeMap<Uid, PolicyFacts>>,
+    /// The sum of [`PolicyFacts::steps`] in each namespace.
+    steps: Tally<NameDigest, usize>,
+    /// Namespaces beyond their budget, whose policies may be missing or outdated.
+    not_evaluable: BTreeSet<NameDigest>,
     /// Namespaces whose policies may not be listed.
     unlisted: BTreeSet<NameDigest>,
     /// Namespaces whose plans must be resolved again.
@@ -73,6 +85,10 @@ pub(crate) struct NetworkPolicies {
 impl NetworkPolicies {
     /// Describes the gateways, which concerns the plans of all namespaces with policies.
     pub(crate) fn set_gateway(&mut self, gateway: PolicyGateway) {
+        if self.gateway.as_ref() == Some(&gateway) {
+            return;
+        }
+
         for policy in self.by_namespace.values().flat_map(BTreeMap::values) {
             self.changed.insert(policy.namespace.clone());
         }
@@ -80,21 +96,35 @@ impl NetworkPolicies {
     }
 
     pub(crate) fn put(&mut self, policy: PolicyFacts) {
+        let namespace = namespace_digest(&policy.namespace);
+        let policies = self.by_namespace.entry(namespace).or_default();
+        if policies.get(&policy.uid) == Some(&policy) {
+            return;
+        }
+
         self.changed.insert(policy.namespace.clone());
-        let policies = self
-            .by_namespace
-            .entry(namespace_digest(&policy.namespace))
-            .or_default();
-        policies.insert(Uid::clone(&policy.uid), policy);
+        self.steps.add(namespace, policy.steps());
+        if let Some(former) = policies.insert(Uid::clone(&policy.uid), policy) {
+            self.steps.remove(&namespace, former.steps());
+        }
     }
 
     pub(crate) fn remove(&mut self, uid: &Uid) {
-        for policies in self.by_namespace.values_mut() {
+        for (namespace, policies) in &mut self.by_namespace {
             if let Some(policy) = policies.remove(uid) {
+                self.steps.remove(namespace, policy.steps());
                 self.changed.insert(policy.namespace);
             }
         }
         self.by_namespace.retain(|_, policies| !policies.is_empty());
+    }
+
+    /// Notes the namespaces that are not evaluable. None of them has functions, so no plan changes.
+    pub(super) fn set_not_evaluable(&mut self, listing: &Listing) {
+        let names = listing
+            .unlisted()
+            .filter(|name| listing.excess(name).is_some());
+        self.not_evaluable = names.map(|name| namespace_digest(name)).collect();
     }
 
     pub(crate) fn note_unlisted(&mut self, namespace: &str) {
@@ -133,8 +163,27 @@ impl NetworkPolicies {
     }
 
     fn is_unreadable(&self, namespace: NameDigest) -> bool {
-        let count = self.by_namespace.get(&namespace).map_or(0, BTreeMap::len);
-        count > POLICIES_MAX || self.unlisted.contains(&namespace)
+        self.steps.held(&namespace) > CONNECTION_STEPS_MAX
+            || self.unlisted.contains(&namespace)
+            || self.not_evaluable.contains(&namespace)
+    }
+
+    /// Returns the steps of [`Self::allow`].
+    fn steps_to_allow(&self, subject: PolicyParty<'_>, other: PolicyParty<'_>) -> usize {
+        let steps = subject
+            .namespace
+            .map_or(0, |namespace| self.steps.held(&namespace));
+        steps * steps_per_label(subject).max(steps_per_label(other))
+    }
+
+    /// Returns the steps of [`Self::check_port`] for a function of this namespace.
+    pub(super) fn steps_per_port(&self, workloads: &WorkloadIndex, namespace: &str) -> usize {
+        let steps = self.steps.held(&namespace_digest(namespace));
+        if self.restricts_egress(namespace) {
+            steps * (1 + workloads.in_namespace(namespace).count())
+        } else {
+            steps
+        }
     }
 
     /// Returns whether the policies of `subject` allow a connection from or to `other`.
@@ -145,10 +194,10 @@ impl NetworkPolicies {
         other: PolicyParty<'_>,
         ports: DestinationPorts<'_>,
     ) -> PolicyMatch {
-        if subject
+        let is_unreadable = subject
             .namespace
-            .is_some_and(|namespace| self.is_unreadable(namespace))
-        {
+            .is_some_and(|namespace| self.is_unreadable(namespace));
+        if is_unreadable || self.steps_to_allow(subject, other) > CONNECTION_STEPS_MAX {
             return Unknown;
         }
         let policies = self.of(subject.namespace);
@@ -237,13 +286,17 @@ impl NetworkPolicies {
         let relay = gateway.party();
         for (direction, subject, other) in [(Ingress, target, relay), (Egress, relay, target)] {
             if self.allow(direction, subject, other, ports) != Yes {
+                // This only words the advice, so it is not worth many scans of the namespace.
+                let count = workloads.in_namespace(&workload.id.namespace).count();
+                let is_cheap = count * self.steps_to_allow(target, target) <= CONNECTION_STEPS_MAX;
                 return Err(PolicyConflict::BlocksGateway {
                     policy: self.isolating(direction, subject),
                     namespace: gateway.namespace.clone(),
                     port,
-                    is_between_replicas: callers
-                        .iter()
-                        .all(|peer| selects_only(peer, workload, workloads)),
+                    is_between_replicas: is_cheap
+                        && callers
+                            .iter()
+                            .all(|peer| selects_only(peer, workload, workloads)),
                 });
             }
         }
@@ -297,13 +350,10 @@ impl NetworkPolicies {
         }
 
         let gateway = self.gateway.as_ref();
-        let concerns_all = gateway.is_some_and(|gateway| changed.contains(&gateway.namespace));
-        let functions = workloads.iter().filter(|tracked| tracked.parsed.is_some());
-        functions
-            .map(|tracked| &tracked.workload.id)
-            .filter(|id| concerns_all || changed.contains(&*id.namespace))
-            .cloned()
-            .collect()
+        if gateway.is_some_and(|gateway| changed.contains(&gateway.namespace)) {
+            return function_ids(workloads.iter());
+        }
+        function_ids(changed.iter().flat_map(|name| workloads.in_namespace(name)))
     }
 
     /// Returns the ports of a function's Services for which the gateways cannot stand in.
@@ -332,25 +382,31 @@ impl NetworkPolicies {
         // A headless Service leads to all ports.
         numbers.extend(pod_ports.all.iter().map(|port| port.number));
 
+        let port_steps = self.steps_per_port(workloads, &workload.id.namespace);
+        let steps = numbers.len().min(PORTS_MAX) * port_steps;
+        let evaluable = self.check_evaluable(pods, gateway, workload, steps);
+
         let mut conflicts = Vec::new();
         for port in numbers.into_iter().take(PORTS_MAX) {
             let ports = DestinationPorts::One(port, pod_ports);
-            if let Err(conflict) = self.check_port(workloads, pods, gateway, workload, port, ports)
-            {
+            let checked = evaluable
+                .clone()
+                .and_then(|()| self.check_port(workloads, gateway, workload, port, ports));
+            if let Err(conflict) = checked {
                 conflicts.push((port, conflict));
             }
         }
         conflicts
     }
 
-    fn check_port(
+    /// Checks that the policies are known and apply to all pods of a workload alike, and that this
+    /// leaves room for the `steps` of its ports.
+    fn check_evaluable(
         &self,
-        workloads: &WorkloadIndex,
         pods: &PodIndex,
         gateway: &PolicyGateway,
         workload: &Workload,
-        port: u16,
-        ports: DestinationPorts<'_>,
+        mut steps: usize,
     ) -> Result<(), PolicyConflict> {
         let namespace = &*workload.id.namespace;
         for name in [namespace, gateway.namespace.as_str()] {
@@ -359,10 +415,34 @@ impl NetworkPolicies {
             }
         }
 
-        let target = template_party(workload);
-        for pod in pods.owned_by(&workload.as_owner()) {
-            self.check_added_labels(pod_party(pod), target)?;
+        let template = template_party(workload);
+        let owner = workload.as_owner();
+        let mut distinct: Vec<_> = pods.owned_by(&owner).collect();
+        distinct.sort_by_key(|pod| (&pod.labels, pod.host_network));
+        distinct.dedup_by_key(|pod| (&pod.labels, pod.host_network));
+        for pod in &distinct {
+            steps += self.steps_to_allow(template, pod_party(pod));
         }
+        if steps > UNINTERRUPTED_STEPS_MAX {
+            return Err(PolicyConflict::Unreadable(namespace.to_owned()));
+        }
+
+        for pod in distinct {
+            self.check_added_labels(pod_party(pod), template)?;
+        }
+        Ok(())
+    }
+
+    fn check_port(
+        &self,
+        workloads: &WorkloadIndex,
+        gateway: &PolicyGateway,
+        workload: &Workload,
+        port: u16,
+        ports: DestinationPorts<'_>,
+    ) -> Result<(), PolicyConflict> {
+        let namespace = &*workload.id.namespace;
+        let target = template_party(workload);
         self.check_path_through_gateway(workloads, gateway, workload, port, ports)?;
 
         // Only the function's own namespace is examined, or another tenant could keep it up.
@@ -424,22 +504,47 @@ impl NetworkPolicies {
             ..PolicyParty::default()
         });
 
-        // Pods beyond the limit are not evaluated, so an egress policy may reject any of them.
-        let mut new_pods = pods
-            .awaiting_address(|namespace| namespaces.serves(namespace))
-            .enumerate();
+        // A tenant can keep a pod without an address for ever, so that pod must not delay the
+        // connections that another namespace allows.
+        let new_pods = pods.awaiting_address(|namespace| {
+            *namespace == *workload.id.namespace || (!is_allowed && namespaces.serves(namespace))
+        });
         let is_provisional = query.identity.is_none()
-            && new_pods.any(|(number, pod)| {
-                if number < NEW_PODS_MAX {
-                    allows(pod_party(pod)) != is_allowed
-                } else {
-                    self.restricts_egress(&pod.namespace)
-                }
-            });
+            && self.may_differ_for(new_pods, target, |pod| allows(pod) != is_allowed);
         PolicyVerdict {
             is_allowed,
             is_provisional,
         }
+    }
+
+    /// Returns whether the verdict on a connection to `target` `differs` for one of the `new_pods`.
+    fn may_differ_for<'a>(
+        &self,
+        new_pods: impl Iterator<Item = &'a PodFacts>,
+        target: PolicyParty<'_>,
+        differs: impl Fn(PolicyParty<'_>) -> bool,
+    ) -> bool {
+        let mut steps = 0;
+        for (number, pod) in new_pods.enumerate() {
+            let caller = pod_party(pod);
+            steps += self.steps_to_allow(caller, target) + self.steps_to_allow(target, caller);
+
+            // The remaining pods are not evaluated, so an egress policy may reject any of them.
+            if number == NEW_PODS_MAX || steps > CONNECTION_STEPS_MAX {
+                return self.restricts_egress(&pod.namespace);
+            }
+            if differs(caller) {
+                return true;
+            }
+        }
+        false
+    }
+}
+
+fn steps_per_label(party: PolicyParty<'_>) -> usize {
+    match party.labels {
+        KnownLabels::Pod(text) => 1 + text.len() / LABEL_BYTES_PER_STEP,
+        KnownLabels::Template(_) | KnownLabels::None => 1,
     }
 }
 

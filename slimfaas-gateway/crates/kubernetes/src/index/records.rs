@@ -74,6 +74,15 @@ impl RecordIndex {
         records.by_key.get(&kind.record_key(&id.name))
     }
 
+    /// Returns the keys of the records that the installation in `gateway` has in a namespace.
+    pub(crate) fn keys(&self, namespace: &str, gateway: &str) -> impl Iterator<Item = &str> {
+        let records = self.0.get(namespace).into_iter();
+        records
+            .flat_map(|records| &records.by_key)
+            .filter(move |(_, record)| record.gateway == gateway)
+            .map(|(key, _)| key.as_str())
+    }
+
     pub(crate) fn iter(&self) -> impl Iterator<Item = &NamespaceRecords> {
         self.0.values()
     }

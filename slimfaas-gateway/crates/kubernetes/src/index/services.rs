@@ -10,9 +10,14 @@ use slimfaas_kube_objects::object::Uid;
 use slimfaas_kube_objects::services::{BalancerTargets, ServiceFacts};
 use slimfaas_kube_objects::workload::Workload;
 use slimfaas_model::function::FunctionId;
+use slimfaas_model::share::Tally;
 
 use super::multi_map::MultiMap;
 use super::workloads::WorkloadIndex;
+
+/// Maximum number of Services that are joined to one workload, and of workloads to one Service.
+/// The memory of the join would otherwise be quadratic. Far fewer Services can wake a function.
+const MATCHES_MAX: usize = 128;
 
 /// The former and the new version of a changed Service, as far as they exist.
 pub(super) type ServiceVersions = Vec<Arc<ServiceFacts>>;
@@ -21,14 +26,18 @@ pub(super) type ServiceVersions = Vec<Arc<ServiceFacts>>;
 #[derive(Default)]
 pub(crate) struct ServiceIndex {
     by_uid: BTreeMap<Uid, Arc<ServiceFacts>>,
-    by_namespace: MultiMap<Arc<str>, Uid>,
+    /// Holds the Services themselves, since each new function scans those of its namespace.
+    by_namespace: BTreeMap<String, BTreeMap<Uid, Arc<ServiceFacts>>>,
+    by_address: MultiMap<IpAddr, Uid>,
     /// Wake Services and those without a selector, by the function that they name.
     by_function: MultiMap<FunctionId, Uid>,
-    /// The workloads that a Service selects; cleared when they may have changed.
-    selected_workloads: BTreeMap<Uid, Vec<Uid>>,
+    /// The workloads that a Service selects, by namespace; cleared when they may have changed.
+    selected_workloads: BTreeMap<String, BTreeMap<Uid, Vec<Uid>>>,
     /// The Ingresses whose load balancers target pods.
     ingresses: BTreeMap<Uid, IngressFacts>,
     ingresses_by_namespace: MultiMap<Arc<str>, Uid>,
+    /// The number of those Ingresses that target the pods of each Service.
+    ingress_counts: Tally<Uid, usize>,
     /// The hosts of the DestinationRules that have subsets.
     subset_rules: BTreeMap<Uid, RuleHost>,
     subset_rules_by_host: MultiMap<RuleHost, Uid>,
@@ -37,29 +46,56 @@ pub(crate) struct ServiceIndex {
 impl ServiceIndex {
     /// Stores a Service, or removes it if `service` is `None`. Returns no version if nothing
     /// changes.
-    pub(super) fn set(&mut self, uid: &Uid, mut service: Option<ServiceFacts>) -> ServiceVersions {
+    pub(super) fn set(&mut self, uid: &Uid, service: Option<ServiceFacts>) -> ServiceVersions {
+        self.ingress_counts
+            .remove(uid, self.ingress_counts.held(uid));
+        if let Some(service) = &service {
+            let uids = self
+                .ingresses_by_namespace
+                .get(&service.namespace.as_str().into());
+            let ingresses = uids.filter_map(|uid| self.ingresses.get(uid));
+            let count = ingresses
+                .filter(|ingress| ingress.targets_pods_of(service))
+                .count();
+            self.ingress_counts.add(Uid::clone(uid), count);
+        }
+        self.store(uid, service)
+    }
+
+    fn store(&mut self, uid: &Uid, mut service: Option<ServiceFacts>) -> ServiceVersions {
         if let Some(service) = &mut service {
             service.traits.has_pod_load_balancer = self.has_pod_load_balancer(service);
             service.traits.has_subsets = self.has_subsets(service);
         }
 
         let new = service.map(Arc::new);
+        if self.by_uid.get(uid) == new.as_ref() {
+            return Vec::new();
+        }
         let old = match &new {
             Some(new) => self.by_uid.insert(Uid::clone(uid), Arc::clone(new)),
             None => self.by_uid.remove(uid),
         };
-        if old == new {
-            return Vec::new();
-        }
-        self.selected_workloads.remove(uid);
 
         if let Some(old) = &old {
-            let namespace = old.namespace.as_str().into();
-            self.by_namespace.remove(&namespace, uid);
+            let others = self.by_namespace.entry(old.namespace.clone()).or_default();
+            others.remove(uid);
+            if others.is_empty() {
+                self.by_namespace.remove(&old.namespace);
+            }
+            for address in &old.traits.addresses {
+                self.by_address.remove(address, uid);
+            }
+            if let Some(selected) = self.selected_workloads.get_mut(&old.namespace) {
+                selected.remove(uid);
+            }
         }
         if let Some(new) = &new {
-            let namespace = new.namespace.as_str().into();
-            self.by_namespace.insert(namespace, Uid::clone(uid));
+            let others = self.by_namespace.entry(new.namespace.clone()).or_default();
+            others.insert(Uid::clone(uid), Arc::clone(new));
+            for address in &new.traits.addresses {
+                self.by_address.insert(*address, Uid::clone(uid));
+            }
         }
 
         // A Service may name its function by annotation.
@@ -81,20 +117,37 @@ impl ServiceIndex {
 
         let namespace = Arc::clone(&ingress.namespace);
         let uid = Uid::clone(&ingress.uid);
-        if self.ingresses.insert(Uid::clone(&uid), ingress).is_none() {
-            self.ingresses_by_namespace
-                .insert(Arc::clone(&namespace), uid);
+        self.take_ingress(&uid);
+        for service in self.targets_of(&ingress) {
+            self.ingress_counts.add(service, 1);
         }
+        self.ingresses.insert(Uid::clone(&uid), ingress);
+        self.ingresses_by_namespace
+            .insert(Arc::clone(&namespace), uid);
         self.update_traits(&namespace)
     }
 
     pub(super) fn remove_ingress(&mut self, uid: &Uid) -> Vec<ServiceVersions> {
-        let Some(removed) = self.ingresses.remove(uid) else {
-            return Vec::new();
-        };
+        match self.take_ingress(uid) {
+            Some(removed) => self.update_traits(&removed.namespace),
+            None => Vec::new(),
+        }
+    }
 
-        self.ingresses_by_namespace.remove(&removed.namespace, uid);
-        self.update_traits(&removed.namespace)
+    fn take_ingress(&mut self, uid: &Uid) -> Option<IngressFacts> {
+        let ingress = self.ingresses.remove(uid)?;
+        self.ingresses_by_namespace.remove(&ingress.namespace, uid);
+        for service in self.targets_of(&ingress) {
+            self.ingress_counts.remove(&service, 1);
+        }
+        Some(ingress)
+    }
+
+    fn targets_of(&self, ingress: &IngressFacts) -> Vec<Uid> {
+        self.in_namespace(&ingress.namespace)
+            .filter(|service| ingress.targets_pods_of(service))
+            .map(|service| Uid::clone(&service.uid))
+            .collect()
     }
 
     /// Stores the host of a DestinationRule, or removes the rule if `host` is `None`. Returns the
@@ -140,7 +193,7 @@ impl ServiceIndex {
 
         let mut changed = Vec::new();
         for service in outdated {
-            changed.push(self.set(&Uid::clone(&service.uid), Some(service)));
+            changed.push(self.store(&Uid::clone(&service.uid), Some(service)));
         }
         changed
     }
@@ -152,27 +205,22 @@ impl ServiceIndex {
     }
 
     fn has_pod_load_balancer(&self, service: &ServiceFacts) -> bool {
-        let uids = self
-            .ingresses_by_namespace
-            .get(&service.namespace.as_str().into());
-        let mut ingresses = uids.filter_map(|uid| self.ingresses.get(uid));
-
         service.balancer_targets == BalancerTargets::Pods
-            || ingresses.any(|ingress| ingress.targets_pods_of(service))
+            || self.ingress_counts.held(&service.uid) > 0
     }
 
     pub(super) fn in_namespace<'a>(
         &'a self,
         namespace: &Arc<str>,
     ) -> impl Iterator<Item = &'a Arc<ServiceFacts>> + use<'a> {
-        self.by_namespace
-            .get(namespace)
-            .filter_map(|uid| self.by_uid.get(uid))
+        let services = self.by_namespace.get(&**namespace);
+        services.into_iter().flat_map(BTreeMap::values)
     }
 
     pub(super) fn selecting(&self, workload: &Workload) -> Vec<Arc<ServiceFacts>> {
         self.in_namespace(&workload.id.namespace)
             .filter(|service| workload.is_selected_by(service))
+            .take(MATCHES_MAX)
             .cloned()
             .collect()
     }
@@ -192,12 +240,11 @@ impl ServiceIndex {
         self.by_function.get(id).next().is_some()
     }
 
-    /// Returns the functions that a Service with this cluster IP names. Scans all Services.
-    pub(super) fn functions_named_at(&self, ip: IpAddr) -> impl Iterator<Item = &FunctionId> {
-        self.by_uid
-            .values()
-            .filter(move |service| service.traits.addresses.contains(&ip))
-            .filter_map(|service| service.function.as_ref())
+    /// Returns the Services with this cluster IP.
+    pub(super) fn at(&self, ip: IpAddr) -> impl Iterator<Item = &Arc<ServiceFacts>> {
+        self.by_address
+            .get(&ip)
+            .filter_map(|uid| self.by_uid.get(uid))
     }
 
     /// Caches the workloads that a Service selects. A new entry costs a scan of its namespace.
@@ -206,27 +253,33 @@ impl ServiceIndex {
         workloads: &WorkloadIndex,
         service: &ServiceFacts,
     ) {
-        if self.selected_workloads.contains_key(&service.uid) {
+        let cache = self
+            .selected_workloads
+            .entry(service.namespace.clone())
+            .or_default();
+        if cache.contains_key(&service.uid) {
             return;
         }
 
         let selected = workloads
             .in_namespace(&service.namespace)
             .filter(|tracked| tracked.workload.is_selected_by(service))
+            .take(MATCHES_MAX)
             .map(|tracked| Uid::clone(&tracked.workload.uid))
             .collect();
-        self.selected_workloads
-            .insert(Uid::clone(&service.uid), selected);
+        cache.insert(Uid::clone(&service.uid), selected);
     }
 
     /// Returns the workloads that [`Self::find_selected_workloads`] has cached for a Service.
-    pub(super) fn selected_workloads(&self, service: &Uid) -> impl Iterator<Item = &Uid> {
-        self.selected_workloads.get(service).into_iter().flatten()
+    pub(super) fn selected_workloads(&self, service: &ServiceFacts) -> impl Iterator<Item = &Uid> {
+        let cache = self.selected_workloads.get(&service.namespace);
+        cache
+            .and_then(|cache| cache.get(&service.uid))
+            .into_iter()
+            .flatten()
     }
 
-    pub(super) fn forget_selected_workloads(&mut self, namespace: &Arc<str>) {
-        for service in self.by_namespace.get(namespace) {
-            self.selected_workloads.remove(service);
-        }
+    pub(super) fn forget_selected_workloads(&mut self, namespace: &str) {
+        self.selected_workloads.remove(namespace);
     }
 }

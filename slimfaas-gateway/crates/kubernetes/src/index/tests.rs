@@ -1,4 +1,5 @@
 mod operators;
+mod work;
 
 use serde_json::{Value, json};
 use slimfaas_kube_objects::failure::{PendingStep, StartEvent};

@@ -214,20 +214,16 @@ impl WorkloadIndex {
         self.of_owner(&pod.owner)?.parsed.as_ref()
     }
 
-    /// Scans the workloads of the Services' namespace, so that the frequent changes of pods and
-    /// replicas need no scan.
-    pub(super) fn functions_selected_by(&self, services: &[Arc<ServiceFacts>]) -> Vec<Workload> {
-        let Some(service) = services.first() else {
-            return Vec::new();
-        };
-
-        let mut selected = Vec::new();
-        for TrackedWorkload { workload, parsed } in self.in_namespace(&service.namespace) {
-            if parsed.is_some() && services.iter().any(|facts| workload.is_selected_by(facts)) {
-                selected.push(workload.clone());
-            }
-        }
-        selected
+    /// Returns the functions and members of a namespace that meet a `condition`.
+    pub(super) fn functions_where(
+        &self,
+        namespace: &str,
+        condition: impl Fn(&Workload, &ParsedFunction) -> bool,
+    ) -> Vec<FunctionId> {
+        function_ids(self.in_namespace(namespace).filter(|tracked| {
+            let parsed = tracked.parsed.as_ref();
+            parsed.is_some_and(|parsed| condition(&tracked.workload, parsed))
+        }))
     }
 
     /// Returns the configuration problems of each function workload with this name. The conflicts
@@ -249,6 +245,16 @@ impl WorkloadIndex {
         }
         all
     }
+}
+
+/// Returns the IDs of those `workloads` that are functions or members.
+pub(super) fn function_ids<'a>(
+    workloads: impl Iterator<Item = &'a TrackedWorkload>,
+) -> Vec<FunctionId> {
+    workloads
+        .filter(|tracked| tracked.parsed.is_some())
+        .map(|tracked| tracked.workload.id.clone())
+        .collect()
 }
 
 fn member_hidden_by(function: &Workload) -> Problem {

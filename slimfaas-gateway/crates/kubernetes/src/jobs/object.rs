@@ -48,6 +48,7 @@ const TTL_SECONDS_DEFAULT: u32 = 60;
 type Quantities = BTreeMap<String, Quantity>;
 
 /// A job that a CronJob defines.
+#[derive(Debug)]
 pub(crate) struct CronJobDefinition {
     pub(super) id: FunctionId,
     pub(crate) job: JobDefinition,

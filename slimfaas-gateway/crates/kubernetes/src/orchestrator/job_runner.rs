@@ -1,6 +1,7 @@
 //! Creates, starts and deletes the Jobs of runs, and keeps the state in `jobs` current.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::stream::StreamExt;
 use k8s_openapi::api::batch::v1::{Job, JobSpec as KubeJobSpec};
@@ -20,22 +21,30 @@ use slimfaas_orchestrator::jobs::{
 };
 use slimfaas_orchestrator::logs::LogStream;
 use slimfaas_orchestrator::seen_runs::SeenRuns;
-use slimfaas_platform::drain;
+use slimfaas_platform::{clock, drain};
 use tokio::sync::watch;
 
 use crate::consent::NamespaceConsent;
 use crate::jobs;
 use crate::jobs::object;
 use crate::state::KubeOrchestrator;
+use crate::turns::TIME_SLICE;
 
 /// Maximum number of watch events that are applied together.
 const WATCH_BATCH_MAX: usize = 256;
+
+/// Maximum pause after a long pass over the runs.
+const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 impl KubeOrchestrator {
     /// Watches the jobs of all namespaces until the drain.
     pub(crate) async fn watch_jobs(self: Arc<Self>, mut end: drain::Watch) {
         let own_namespace = self.options.namespace.as_str().into();
-        let changes = jobs::watch_all(&self.clients.background, &self.namespaces.scopes());
+        let changes = jobs::watch_all(
+            &self.intake,
+            &self.clients.background,
+            &self.namespaces.scopes(),
+        );
         let mut changes = changes.ready_chunks(WATCH_BATCH_MAX);
         let mut pods = self.jobs.pods.subscribe();
 
@@ -44,16 +53,27 @@ impl KubeOrchestrator {
                 biased;
                 () = end.signaled() => return,
                 Some(changes) = changes.next() => {
+                    self.update_served_jobs();
                     self.jobs.apply(changes, &self.permissions);
                 }
-                () = self.jobs.notified() => {
-                    let served = self.index().namespaces.served().clone();
-                    self.jobs.set_served(served);
-                }
+                () = self.jobs.notified() => self.update_served_jobs(),
                 Ok(()) = pods.changed() => {}
             }
+
+            // Each change of any pod causes a pass over all runs, whose number tenants choose.
+            let started_at = clock::now();
             self.jobs.publish_runs(&self.index(), &own_namespace);
+            if started_at.elapsed() >= TIME_SLICE {
+                tokio::time::sleep((3 * started_at.elapsed()).min(PAUSE_MAX)).await;
+            }
         }
+    }
+
+    /// The ledger may be ahead of the index, and a job that it has dropped must not pass for deleted.
+    fn update_served_jobs(&self) {
+        let mut served = self.index().namespaces.served().clone();
+        served.listing = served.listing.intersection(&self.intake.ledger().listing());
+        self.jobs.set_served(served);
     }
 
     fn jobs_of(&self, run: &RunName) -> Api<Job> {

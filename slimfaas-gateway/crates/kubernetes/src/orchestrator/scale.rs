@@ -114,7 +114,7 @@ impl KubeOrchestrator {
         // Its pods may have been ready for less time than the reconciler waits.
         if rollout_rules::is_rolled_out(&decided) && function.workload.rollout == Rollout::Complete
         {
-            self.index()
+            self.index_mut()
                 .workloads
                 .note_ready(&decided.uid, decided.template);
         }
@@ -307,7 +307,7 @@ impl KubeOrchestrator {
     /// Shows the accepted replicas in the registry, ahead of the watch.
     fn publish_replicas(&self, workload: &Workload, scaling: &Scaling) {
         let report = {
-            let mut index = self.index();
+            let mut index = self.index_mut();
             index
                 .workloads
                 .set_requested(&workload.uid, workload.generation, scaling.to);

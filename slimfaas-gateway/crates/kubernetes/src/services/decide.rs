@@ -35,6 +35,8 @@ const RECORD_OVERLAP: Duration = Duration::from_secs(2);
 pub(super) struct SwitchedFunction {
     /// The slices that exist.
     pub(super) slices: BTreeMap<Uid, ServiceSlice>,
+    /// The plan in the registry agrees with the state of the gateways, their ports and the agents.
+    pub(super) has_current_plan: bool,
     /// The closing in these slices.
     closing: Option<ObservedClosing>,
     /// The latest time at which the slices had a closing.

@@ -18,7 +18,7 @@ use slimfaas_model::scaling::group::{GroupId, GroupPhase};
 use crate::record_rules::{Echo, RecordAction, SleepObject};
 
 /// A Job or a CronJob, with the parts of its pod template that decide its group.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub(crate) struct BatchObject {
     pub(crate) uid: Uid,
     pub(crate) id: FunctionId,
@@ -73,7 +73,7 @@ impl BatchObject {
     }
 }
 
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub(crate) struct CronJobFacts {
     pub(crate) object: BatchObject,
     /// The state of the suspension. The caller adds the record.

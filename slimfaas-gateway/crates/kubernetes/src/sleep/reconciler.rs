@@ -15,6 +15,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::{BoxStream, SelectAll, StreamExt};
+use parking_lot::RwLockWriteGuard;
+use slimfaas_kube_objects::bounds;
 use slimfaas_kube_objects::client::RequestError;
 use slimfaas_kube_objects::kinds::{self, SleepKind};
 use slimfaas_kube_objects::object::Uid;
@@ -43,6 +45,7 @@ use super::overlap::{self, Overlap};
 use super::writes::{SleepWrite, is_superseded};
 use crate::index::records::ReconcilerFindings;
 use crate::index::{Index, operators};
+use crate::intake::{Charged, FactPurpose};
 use crate::record_rules::{self, Echo, RecordAction, SleepObject};
 use crate::rollout_rules;
 use crate::state::KubeOrchestrator;
@@ -64,6 +67,25 @@ enum BatchChange {
     RunningJob(BatchObject),
     CronJob(Box<CronJobFacts>),
     Notice(WatchNotice),
+}
+
+impl Charged for BatchChange {
+    fn purpose(&self) -> FactPurpose {
+        match self {
+            Self::CronJob(facts) => {
+                FactPurpose::of_sleeper(SleepKind::CronJob, &facts.object.id.name)
+            }
+            Self::RunningJob(_) | Self::Notice(_) => FactPurpose::Evaluation,
+        }
+    }
+
+    fn bytes(&self) -> usize {
+        match self {
+            Self::RunningJob(job) => bounds::weight(job),
+            Self::CronJob(facts) => bounds::weight(facts),
+            Self::Notice(_) => 0,
+        }
+    }
 }
 
 struct SleepReconciler {
@@ -109,6 +131,8 @@ pub(crate) async fn run(kube: Arc<KubeOrchestrator>, mut end: Watch) {
             () = end.signaled() => return,
             _ = timer.tick() => {
                 reconciler.reconcile();
+                // However long a pass takes, the other tasks get the thread before the next one.
+                timer.reset();
                 has_changes = false;
                 continue;
             }
@@ -141,14 +165,14 @@ fn watch_batch(kube: &KubeOrchestrator) -> SelectAll<BoxStream<'static, BatchCha
     }
 
     for scope in kube.namespaces.scopes() {
-        changes.push(watches::follow(
+        changes.push(kube.intake.follow(
             watches::api(&kube.clients.background, &scope),
             watches::config(),
             |job| BatchObject::of_running_job(&job).map(BatchChange::RunningJob),
             BatchChange::Notice,
         ));
 
-        changes.push(watches::follow(
+        changes.push(kube.intake.follow(
             watches::api(&kube.clients.background, &scope),
             watches::config(),
             |cron_job| {
@@ -223,7 +247,10 @@ impl SleepReconciler {
         };
         let client = SleepClient::new(client, &self.kube.records);
         let request = write.clone().send(client, gateway);
-        self.writes.queue_of(&write).offer(uid, write, request);
+        let namespace = write.namespace().to_owned();
+        self.writes
+            .queue_of(&write)
+            .offer(&namespace, uid, write, request);
     }
 
     fn follow_rollouts(&mut self, index: &Index, now: i64) {
@@ -290,7 +317,7 @@ impl SleepReconciler {
 
     /// Shows the outcomes of rollouts and the running Jobs in the registry.
     fn publish_findings(&mut self, now: i64) {
-        let mut index = self.kube.index();
+        let mut index = self.kube.index_mut();
         let succeeded: Vec<_> = self
             .rollouts
             .extract_if(.., |_, tracker| tracker.has_succeeded(now))
@@ -298,12 +325,15 @@ impl SleepReconciler {
         for (uid, tracker) in &succeeded {
             index.workloads.note_ready(uid, tracker.template);
         }
+        drop(index);
 
-        let findings = self.collect_findings(&index, now);
+        let findings = self.collect_findings(&self.kube.index(), now);
+        let mut index = self.kube.index_mut();
         if index.findings == findings && succeeded.is_empty() {
             return;
         }
         index.findings = findings;
+        let index = RwLockWriteGuard::downgrade(index);
 
         let mut reports = Vec::new();
         for function in self.kube.registry.view().iter() {
@@ -381,7 +411,7 @@ impl SleepReconciler {
                 .group(index.namespaces.annotations(namespace));
             let state = match group.and_then(|group| states.get(&group)) {
                 Some(state) => *state,
-                None if index.namespaces.knows(namespace) => CronJobGroup::None,
+                None if index.knows(namespace) => CronJobGroup::None,
                 None => CronJobGroup::Unknown,
             };
 
@@ -443,9 +473,7 @@ impl SleepReconciler {
         let overlap = Overlap::of(workload, &index.claims);
         let action = match spec {
             Some(spec) => record_rules::decide_update(workload, spec, gateway, echo),
-            None if index.namespaces.knows(&workload.id.namespace) => {
-                object.decide_restore(gateway, echo)
-            }
+            None if index.knows(&workload.id.namespace) => object.decide_restore(gateway, echo),
             None => None,
         };
         if let Some(action) = action {

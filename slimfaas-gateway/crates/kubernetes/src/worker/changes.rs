@@ -6,22 +6,20 @@ use std::time::Duration;
 
 use futures::stream;
 use futures::stream::{BoxStream, StreamExt};
-use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::core::v1::{Event as ClusterEvent, Namespace};
-use k8s_openapi::api::networking::v1::NetworkPolicy;
-use kube::api::DynamicObject;
 use kube::runtime::watcher;
 use kube::{Client, ResourceExt};
 use slimfaas_config::annotations::NamespaceAnnotations;
-use slimfaas_kube_objects::api::Api;
+use slimfaas_kube_objects::api::{Api, WatchEvents};
 use slimfaas_kube_objects::autoscalers::AutoscalerFacts;
+use slimfaas_kube_objects::bounds;
 use slimfaas_kube_objects::budgets::BudgetFacts;
 use slimfaas_kube_objects::client::RequestError;
 use slimfaas_kube_objects::destination_rule::{self, SubsetRule};
 use slimfaas_kube_objects::failure::StartEvent;
 use slimfaas_kube_objects::ingress::IngressFacts;
 use slimfaas_kube_objects::kinds;
-use slimfaas_kube_objects::kinds::KindInfo;
+use slimfaas_kube_objects::kinds::{KindInfo, SleepKind};
 use slimfaas_kube_objects::mesh::MeshSettings;
 use slimfaas_kube_objects::namespaces::{NamespaceSelection, WatchScope, effective_labels};
 use slimfaas_kube_objects::network_policy::PolicyFacts;
@@ -30,13 +28,22 @@ use slimfaas_kube_objects::pod::PodFacts;
 use slimfaas_kube_objects::services::ServiceFacts;
 use slimfaas_kube_objects::watches::backoff::{ListPermission, with_backoff};
 use slimfaas_kube_objects::watches::{
-    WatchNotice, Watchable, api, config, dynamic_api, follow, into_changes, workload_api,
+    WatchNotice, Watchable, api, config, dynamic_api, follow, workload_api,
 };
 use slimfaas_kube_objects::workload::Workload;
 use slimfaas_kube_objects::workload::claims::SharedClaim;
 use slimfaas_kube_objects::workload::record::{NamespaceRecords, RECORDS};
 use slimfaas_model::function::{CustomKind, WorkloadKind};
 use slimfaas_model::problem::Problem;
+
+use crate::intake::{Charged, FactIntake, FactPurpose, TenantChange};
+use crate::state::KubeOrchestrator;
+
+/// Memory of a function in the registry, the scaler and the reconcilers, in bytes.
+const FUNCTION_BYTES: usize = 6 << 10;
+
+/// Size of a parsed spec, in multiples of its annotations.
+const SPEC_FACTOR: usize = 4;
 
 /// Minimum interval between reads of a Namespace.
 const NAMESPACE_PERIOD: Duration = Duration::from_secs(3);
@@ -47,6 +54,8 @@ const NAMESPACE_READ_SPACING: Duration = Duration::from_millis(100);
 /// Delay between a failed watch and the next list. A starting API server denies requests briefly.
 const RELIST_DELAY: Duration = Duration::from_secs(5);
 
+type ChangeStream = BoxStream<'static, TenantChange<Change>>;
+
 /// A change of the objects in the index, or of one of their watches.
 pub(crate) enum Change {
     Namespace(Box<NamespaceFacts>),
@@ -54,7 +63,7 @@ pub(crate) enum Change {
     NamespaceUnreadable(Arc<str>, Box<RequestError>),
     Workload(Box<Workload>),
     Pod(Box<PodFacts>),
-    Records(NamespaceRecords),
+    Records(Box<NamespaceRecords>),
     Claim(Box<SharedClaim>),
     Autoscaler(Box<AutoscalerFacts>),
     Budget(Box<BudgetFacts>),
@@ -63,6 +72,55 @@ pub(crate) enum Change {
     SubsetRule(Box<SubsetRule>),
     Policy(Box<PolicyFacts>),
     Notice(WatchedKind, WatchNotice),
+}
+
+impl Charged for Change {
+    fn purpose(&self) -> FactPurpose {
+        match self {
+            Self::Workload(workload) => {
+                FactPurpose::of_sleeper(SleepKind::Workload(workload.kind), &workload.id.name)
+            }
+            Self::Pod(pod) if pod.awaits_address() || !pod.caller_addresses().is_empty() => {
+                FactPurpose::Caller
+            }
+            // A rule may name a host in any namespace.
+            Self::SubsetRule(_) => FactPurpose::Caller,
+            Self::Records(_) => FactPurpose::Restore,
+            Self::Service(service) if service.is_wake_service => FactPurpose::Restore,
+            _ => FactPurpose::Evaluation,
+        }
+    }
+
+    fn bytes(&self) -> usize {
+        match self {
+            Self::Workload(workload) => workload_bytes(workload),
+            Self::Pod(facts) => bounds::weight(facts),
+            Self::Records(facts) => bounds::weight(facts),
+            Self::Claim(facts) => bounds::weight(facts),
+            Self::Autoscaler(facts) => bounds::weight(facts),
+            Self::Budget(facts) => bounds::weight(facts),
+            Self::Service(facts) => bounds::weight(facts),
+            Self::Ingress(facts) => bounds::weight(facts),
+            Self::SubsetRule(facts) => bounds::weight(facts),
+            Self::Policy(facts) => bounds::weight(facts),
+            Self::Namespace(_) | Self::NamespaceUnreadable(..) | Self::Notice(..) => 0,
+        }
+    }
+}
+
+/// The budget of work limits the members without annotations, since they all form one group.
+fn workload_bytes(workload: &Workload) -> usize {
+    let mut bytes = bounds::weight(workload);
+    // The index of operators has a copy.
+    if workload.operator.is_some() || workload.controller_uid.is_some() {
+        bytes *= 2;
+    }
+    if let Some(function) = &workload.function
+        && !function.annotations.is_empty()
+    {
+        bytes += FUNCTION_BYTES + SPEC_FACTOR * bounds::weight(&function.annotations);
+    }
+    bytes
 }
 
 /// A Namespace that the gateway's options select, by its name or its label.
@@ -142,124 +200,117 @@ impl WatchedKind {
     }
 
     /// Returns an endless stream of the changes to this kind in a scope.
-    pub(crate) fn watch(
-        self,
-        client: &Client,
-        scope: &WatchScope,
-        selection: &NamespaceSelection,
-    ) -> BoxStream<'static, Change> {
+    pub(crate) fn watch(self, kube: &KubeOrchestrator, scope: &WatchScope) -> ChangeStream {
+        let client = &kube.clients.background;
+        let intake = &kube.intake;
+
         match self {
-            Self::Namespace => match scope {
-                WatchScope::Cluster => watch_namespaces(client, selection.clone()),
-                WatchScope::Namespace(name) => poll_namespace(client, name, selection.names.len()),
-            },
-            Self::Workloads(kind) if self.is_optional() => {
-                watch_optional(self, workload_api(client, scope, kind), move |object| {
-                    read_workload(kind, object)
-                })
+            Self::Namespace => follow_namespaces(client, scope, &kube.namespaces),
+            Self::Workloads(kind @ WorkloadKind::Custom(_)) => {
+                let read = move |object| Workload::of_object(kind, object);
+                self.follow(
+                    intake,
+                    workload_api(client, scope, kind),
+                    read,
+                    Change::Workload,
+                )
             }
-            Self::Workloads(kind @ WorkloadKind::Custom(_)) => follow(
-                workload_api(client, scope, kind),
-                config(),
-                move |object| read_workload(kind, object),
-                move |notice| Change::Notice(self, notice),
-            ),
             // Built-in kinds reach their readers without the cost of a `DynamicObject`.
-            Self::Workloads(WorkloadKind::Deployment) => {
-                self.watch_as(client, scope, Workload::of_deployment, Change::Workload)
-            }
-            Self::Workloads(WorkloadKind::StatefulSet) => {
-                self.watch_as(client, scope, Workload::of_stateful_set, Change::Workload)
-            }
-            Self::Pods => self.watch_as(client, scope, |pod| PodFacts::of(&pod), Change::Pod),
-            Self::Records => follow(
+            Self::Workloads(WorkloadKind::Deployment) => self.follow(
+                intake,
                 api(client, scope),
-                config().fields(&format!("metadata.name={RECORDS}")),
-                |object| NamespaceRecords::of(object).map(Change::Records),
-                move |notice| Change::Notice(self, notice),
+                Workload::of_deployment,
+                Change::Workload,
             ),
-            Self::Claims => self.watch_as(
-                client,
-                scope,
-                |claim| SharedClaim::of(&claim),
-                Change::Claim,
+            Self::Workloads(WorkloadKind::StatefulSet) => self.follow(
+                intake,
+                api(client, scope),
+                Workload::of_stateful_set,
+                Change::Workload,
             ),
-            Self::Autoscalers => {
-                self.watch_as(client, scope, AutoscalerFacts::of, Change::Autoscaler)
+            Self::Pods => {
+                let read = |pod| PodFacts::of(&pod);
+                self.follow(intake, api(client, scope), read, Change::Pod)
             }
-            Self::Budgets => self.watch_as(client, scope, BudgetFacts::of, Change::Budget),
-            Self::Ingresses => self.watch_as(client, scope, IngressFacts::of, Change::Ingress),
-            Self::DestinationRules => watch_destination_rules(client, scope),
-            Self::Policies => watch_policies(client, scope),
-            Self::Services => self.watch_as(client, scope, ServiceFacts::of, Change::Service),
+            Self::Records => self.follow(
+                intake,
+                api(client, scope),
+                NamespaceRecords::of,
+                Change::Records,
+            ),
+            Self::Claims => {
+                let read = |claim| SharedClaim::of(&claim);
+                self.follow(intake, api(client, scope), read, Change::Claim)
+            }
+            Self::Autoscalers => self.follow(
+                intake,
+                api(client, scope),
+                AutoscalerFacts::of,
+                Change::Autoscaler,
+            ),
+            Self::Budgets => {
+                self.follow(intake, api(client, scope), BudgetFacts::of, Change::Budget)
+            }
+            Self::Ingresses => self.follow(
+                intake,
+                api(client, scope),
+                IngressFacts::of,
+                Change::Ingress,
+            ),
+            Self::DestinationRules => {
+                let api = dynamic_api(client, scope, &destination_rule::api_resource());
+                self.follow(intake, api, SubsetRule::of, Change::SubsetRule)
+            }
+            Self::Policies => {
+                self.follow(intake, api(client, scope), PolicyFacts::of, Change::Policy)
+            }
+            Self::Services => self.follow(
+                intake,
+                api(client, scope),
+                ServiceFacts::of,
+                Change::Service,
+            ),
         }
     }
 
-    fn watch_as<K, Facts: 'static>(
+    fn follow<K: Watchable, Facts: 'static>(
         self,
-        client: &Client,
-        scope: &WatchScope,
-        read: fn(K) -> Option<Facts>,
+        intake: &Arc<FactIntake>,
+        api: Api<K>,
+        read: impl Fn(K) -> Option<Facts> + Clone + Send + 'static,
         change: fn(Box<Facts>) -> Change,
-    ) -> BoxStream<'static, Change>
-    where
-        K: Watchable<Scope = NamespaceResourceScope, DynamicType = ()>,
-    {
-        let permission = if self == Self::Ingresses {
-            ListPermission::Optional
-        } else {
-            ListPermission::Required
-        };
-
-        into_changes(
-            with_backoff(api(client, scope).watch(config()), permission),
+    ) -> ChangeStream {
+        intake.follow_with(
+            api,
+            move |api| self.events(api),
             move |object| read(object).map(Box::new).map(change),
             move |notice| Change::Notice(self, notice),
         )
     }
-}
 
-/// Watches NetworkPolicies, and lists them again after a denied watch. A watch that merely resumes
-/// reports nothing, so it would not show that the policies are current again.
-fn watch_policies(client: &Client, scope: &WatchScope) -> BoxStream<'static, Change> {
-    let events = stream::repeat(api::<NetworkPolicy>(client, scope))
-        .map(|api| with_backoff(api.watch(config()), ListPermission::Required))
-        .flat_map(|events| until_error(events, is_denied_watch))
-        .boxed();
+    fn events<K: Watchable>(self, api: Api<K>) -> WatchEvents<K> {
+        let config = match self {
+            Self::Records => config().fields(&format!("metadata.name={RECORDS}")),
+            _ => config(),
+        };
+        let permission = if self.is_optional() || self == Self::Ingresses {
+            ListPermission::Optional
+        } else {
+            ListPermission::Required
+        };
+        let needs_list: fn(&watcher::Error) -> bool = match self {
+            // A watch that merely resumes would not show that the policies are current again.
+            Self::Policies => is_denied_watch,
+            // Only a list shows that a kind has been uninstalled.
+            _ if self.is_optional() => is_failed_watch,
+            _ => |_| false,
+        };
 
-    into_changes(
-        events,
-        |object| PolicyFacts::of(object).map(Box::new).map(Change::Policy),
-        |notice| Change::Notice(WatchedKind::Policies, notice),
-    )
-}
-
-/// Watches a kind that may be installed or removed at any time. It is listed again after a failed
-/// watch, since only a list shows that a kind does not exist.
-fn watch_optional(
-    kind: WatchedKind,
-    api: Api<DynamicObject>,
-    read: impl Fn(DynamicObject) -> Option<Change> + Send + 'static,
-) -> BoxStream<'static, Change> {
-    let events = stream::repeat(api)
-        .map(|api| with_backoff(api.watch(config()), ListPermission::Optional))
-        .flat_map(|events| until_error(events, is_failed_watch))
-        .boxed();
-
-    into_changes(events, read, move |notice| Change::Notice(kind, notice))
-}
-
-fn watch_destination_rules(client: &Client, scope: &WatchScope) -> BoxStream<'static, Change> {
-    let api = dynamic_api(client, scope, &destination_rule::api_resource());
-    watch_optional(WatchedKind::DestinationRules, api, |object| {
-        SubsetRule::of(object).map(Box::new).map(Change::SubsetRule)
-    })
-}
-
-fn read_workload(kind: WorkloadKind, object: DynamicObject) -> Option<Change> {
-    Workload::of_object(kind, object)
-        .map(Box::new)
-        .map(Change::Workload)
+        stream::repeat(api)
+            .map(move |api| with_backoff(api.watch(config.clone()), permission))
+            .flat_map(move |events| until_error(events, needs_list))
+            .boxed()
+    }
 }
 
 /// Ends the events of a watcher [`RELIST_DELAY`] after an error that `needs_list`.
@@ -292,6 +343,24 @@ fn is_denied_watch(error: &watcher::Error) -> bool {
         | watcher::Error::WatchError(status) => status.is_forbidden(),
         _ => false,
     }
+}
+
+/// Follows the Namespaces, which bypass the intake: no tenant can write them.
+fn follow_namespaces(
+    client: &Client,
+    scope: &WatchScope,
+    selection: &NamespaceSelection,
+) -> ChangeStream {
+    let changes = match scope {
+        WatchScope::Cluster => watch_namespaces(client, selection.clone()),
+        WatchScope::Namespace(name) => poll_namespace(client, name, selection.names.len()),
+    };
+    changes
+        .map(|change| TenantChange {
+            namespace: None,
+            change,
+        })
+        .boxed()
 }
 
 /// Watches the selected Namespaces. One that loses its label is reported as gone.
@@ -337,25 +406,30 @@ pub(crate) enum StartEventChange {
     Notice(WatchNotice),
 }
 
-/// Watches the Events that explain failed starts, in the namespaces that `is_wanted`. `Pulling` is
-/// the first sign that a pod's volumes and sandbox work, and supersedes warnings about them.
-pub(crate) fn start_events(
-    client: &Client,
-    scope: &WatchScope,
-    is_wanted: impl Fn(&str) -> bool + Clone + Send + 'static,
-) -> BoxStream<'static, StartEventChange> {
-    let read = move |event: ClusterEvent| {
-        if !is_wanted(event.metadata.namespace.as_deref()?) {
-            return None;
-        }
-        StartEvent::of(event).map(StartEventChange::Applied)
-    };
+impl Charged for StartEventChange {
+    const MUST_BE_READABLE: bool = false;
 
+    fn purpose(&self) -> FactPurpose {
+        FactPurpose::Evaluation
+    }
+
+    /// The index keeps a fixed number of Events, so only the intake's own entry counts.
+    fn bytes(&self) -> usize {
+        0
+    }
+}
+
+/// Watches the Events that explain failed starts. `Pulling` is the first sign that a pod's volumes
+/// and sandbox work, and supersedes warnings about them.
+pub(crate) fn start_events(
+    kube: &KubeOrchestrator,
+    scope: &WatchScope,
+) -> BoxStream<'static, StartEventChange> {
     let watches = ["type=Warning", "reason=Pulling"].map(|selector| {
-        follow(
-            api(client, scope),
+        kube.intake.follow(
+            api(&kube.clients.background, scope),
             config().fields(selector),
-            read.clone(),
+            |event: ClusterEvent| StartEvent::of(event).map(StartEventChange::Applied),
             StartEventChange::Notice,
         )
     });

@@ -443,8 +443,8 @@ pub enum Ineligible {
 pub enum PolicyConflict {
     /// The policies of this namespace are not known.
     #[error(
-        "the NetworkPolicies of the namespace {0} cannot be listed, or are more than 256; let the \
-         Role slimfaas-services list and watch them"
+        "the NetworkPolicies of the namespace {0} cannot be listed, or take too much work to \
+         evaluate; let the Role slimfaas-services list and watch them, or simplify them"
     )]
     Unreadable(String),
     /// This policy depends on facts that the gateways lack.

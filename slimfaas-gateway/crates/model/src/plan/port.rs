@@ -9,6 +9,9 @@ use super::input::{
 /// The port of pods whose manifests name none.
 const FALLBACK_PORT: u16 = 8080;
 
+/// Maximum number of ports of Services that are candidates. The choice is made for each pod.
+const SERVICE_PORTS_MAX: usize = 128;
+
 /// Default ports of common HTTP servers. They only break ties.
 const USUAL_PORTS: [u16; 5] = [80, 3000, 5000, 8000, 8080];
 
@@ -147,12 +150,11 @@ impl PodPorts {
             .iter()
             .map(|port| self.pod_candidate(port))
             .collect();
-        for service in services {
-            let targets = service
-                .ports
-                .iter()
-                .filter_map(|port| self.service_candidate(function_name, service, port));
-            candidates.extend(targets);
+        let service_ports = services
+            .iter()
+            .flat_map(|service| service.ports.iter().map(move |port| (service, port)));
+        for (service, port) in service_ports.take(SERVICE_PORTS_MAX) {
+            candidates.extend(self.service_candidate(function_name, service, port));
         }
         candidates
     }

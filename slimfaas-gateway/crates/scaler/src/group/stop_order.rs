@@ -42,6 +42,10 @@ pub(super) struct StopOrder<'a> {
     known: CallRelation<'a>,
     /// The stage in which each member stops: the latest one among itself and its callers.
     stages: BTreeMap<&'a str, StopStage>,
+    /// The members that neither stay up nor have a caller that does.
+    stopping: BTreeSet<&'a str>,
+    /// The first of those in each stage. Any other member would delay the later stages for ever.
+    first_by_stage: BTreeMap<StopStage, &'a str>,
 }
 
 impl<'a> StopOrder<'a> {
@@ -56,11 +60,20 @@ impl<'a> StopOrder<'a> {
         });
 
         let mut stages = BTreeMap::new();
+        let mut stopping = BTreeSet::new();
+        let mut first_by_stage = BTreeMap::new();
         for (name, member) in &members {
-            let of_callers = known.callers[name]
-                .iter()
-                .map(|caller| members[caller].stage);
-            stages.insert(*name, of_callers.fold(member.stage, Ord::max));
+            let mut callers = known.callers[name].iter().map(|caller| &members[caller]);
+            let stage = callers
+                .clone()
+                .map(|caller| caller.stage)
+                .fold(member.stage, Ord::max);
+            stages.insert(*name, stage);
+
+            if callers.all(|caller| caller.wants_to_stop) {
+                stopping.insert(*name);
+                first_by_stage.entry(stage).or_insert(*name);
+            }
         }
 
         Self {
@@ -68,23 +81,21 @@ impl<'a> StopOrder<'a> {
             declared,
             known,
             stages,
+            stopping,
+            first_by_stage,
         }
     }
 
     /// Returns a member whose pods must be gone before the member of this name stops.
     pub(super) fn predecessor(&self, name: &str) -> Option<&'a str> {
-        let member = self.members.get(name)?;
-        let earlier = self.predecessors(member).next()?;
-        Some(earlier.name)
+        self.predecessors(self.members.get(name)?).min()
     }
 
     /// Returns a [`Self::predecessor`] that is going to stop.
     pub(super) fn stopping_predecessor(&self, name: &str) -> Option<&'a str> {
-        let member = self.members.get(name)?;
-        let earlier = self
-            .predecessors(member)
-            .find(|other| self.will_stop(other))?;
-        Some(earlier.name)
+        self.predecessors(self.members.get(name)?)
+            .filter(|other| self.stopping.contains(other))
+            .min()
     }
 
     /// Returns whether another member that stays up calls the member of this name.
@@ -93,36 +104,25 @@ impl<'a> StopOrder<'a> {
         callers.any(|caller| *caller != name && !self.members[caller].wants_to_stop)
     }
 
-    fn predecessors(&self, member: &RunningMember<'_>) -> impl Iterator<Item = &RunningMember<'a>> {
-        self.members
-            .values()
-            .filter(move |other| self.precedes(other, member))
-    }
+    /// Returns the callers that precede a member, and one member of each earlier stage. A scan of
+    /// all members would make each decision for a group quadratic.
+    fn predecessors(&self, member: &RunningMember<'_>) -> impl Iterator<Item = &'a str> {
+        let callers = self.known.callers[member.name].iter();
+        let earlier_stages = self.first_by_stage.range(..self.stages[member.name]);
 
-    fn will_stop(&self, member: &RunningMember<'_>) -> bool {
-        member.wants_to_stop && self.predecessors(member).all(|other| other.wants_to_stop)
-    }
-
-    fn precedes(&self, other: &RunningMember<'_>, member: &RunningMember<'_>) -> bool {
-        if !other.wants_to_stop {
-            return self.known.calls(other, member);
-        }
-
-        for relation in [&self.declared, &self.known] {
-            if relation.calls(other, member) {
-                return !relation.calls(member, other);
-            }
-        }
-
-        // A member that waits for one that stays up would delay the later stages for ever.
-        self.stages[other.name] < self.stages[member.name] && !self.is_kept_up(other)
-    }
-
-    fn is_kept_up(&self, member: &RunningMember<'_>) -> bool {
-        let callers = &self.known.callers[member.name];
         callers
-            .iter()
-            .any(|caller| !self.members[caller].wants_to_stop)
+            .filter(move |caller| self.precedes(&self.members[*caller], member))
+            .chain(earlier_stages.map(|(_, first)| first))
+            .copied()
+    }
+
+    fn precedes(&self, caller: &RunningMember<'_>, member: &RunningMember<'_>) -> bool {
+        let relation = if self.declared.calls(caller, member) {
+            &self.declared
+        } else {
+            &self.known
+        };
+        !caller.wants_to_stop || !relation.calls(member, caller)
     }
 }
 

@@ -6,6 +6,7 @@ use slimfaas_kube_objects::decode::Decode;
 use slimfaas_kube_objects::fixtures::decoded;
 use slimfaas_kube_objects::services::ServiceFacts;
 use slimfaas_model::plan::Conflict;
+use slimfaas_registry::listing::{Excess, ListState};
 
 use super::*;
 use crate::index::Index;
@@ -318,4 +319,66 @@ fn a_gateway_without_a_proxy_passes_the_rules_that_list_it() {
 
         assert_eq!(verdict(&index, OWN, None).is_allowed, expected);
     }
+}
+
+/// Adds policies that each admit this many `peers` to pods that do not exist.
+fn add_unused_policies(index: &mut Index, count: usize, peers: usize) {
+    let from = vec![json!({"podSelector": {}}); peers];
+    let spec =
+        json!({"podSelector": {"matchLabels": {"app": "none"}}, "ingress": [{"from": from}]});
+    for number in 0..count {
+        let policy = object("shop", &number.to_string(), &spec);
+        index.policies.put(PolicyFacts::of(policy).unwrap());
+    }
+}
+
+#[test]
+fn policies_are_limited_by_their_work_and_not_by_their_number() {
+    let mut index = with_policy("db", "ingress: [{}]");
+    add_unused_policies(&mut index, 1000, 1);
+    assert_eq!(verdict(&index, WEB, None), PolicyVerdict::ALLOW);
+    assert_eq!(conflict(&mut index), None);
+
+    add_unused_policies(&mut index, 50, 500);
+    assert_eq!(verdict(&index, WEB, None), PolicyVerdict::DENY);
+    assert_eq!(
+        conflict(&mut index),
+        Some(PolicyConflict::Unreadable("shop".to_owned()))
+    );
+
+    add_unused_policies(&mut index, 50, 1);
+    assert_eq!(verdict(&index, WEB, None), PolicyVerdict::ALLOW);
+}
+
+#[test]
+fn a_pending_pod_of_another_namespace_delays_no_allowed_connection() {
+    let mut index = with_policy("db", "ingress: [{}]");
+    let deny_all = json!({"podSelector": {}, "policyTypes": ["Egress"]});
+    index
+        .policies
+        .put(PolicyFacts::of(object("rival", "deny", &deny_all)).unwrap());
+    index.put_pod(PodFacts {
+        namespace: "rival".into(),
+        ..pod("pending", None)
+    });
+
+    assert_eq!(verdict(&index, EXTERNAL, None), PolicyVerdict::ALLOW);
+}
+
+#[test]
+fn a_namespace_cannot_escape_its_egress_policies_by_exceeding_its_budget() {
+    let mut index = with_policy("db", "ingress: [{}]");
+    index.put_pod(PodFacts {
+        namespace: "rival".into(),
+        ..pod("other", Some(OTHER))
+    });
+
+    let closed = [("rival".into(), ListState::NotEvaluable(Excess::Memory))];
+    index.set_served(
+        ["shop".into(), "rival".into()].into(),
+        Listing::AllExcept(closed.into()),
+    );
+
+    assert_eq!(verdict(&index, OTHER, None), PolicyVerdict::DENY);
+    assert_eq!(verdict(&index, WEB, None), PolicyVerdict::ALLOW);
 }

@@ -5,7 +5,7 @@ use slimfaas_kube_objects::object::Uid;
 use crate::sleep::writes::SleepWrite;
 use crate::write_queue::{FinishedWrite, WriteQueue};
 
-/// Maximum number of concurrent writes in each queue.
+/// Maximum number of concurrent writes of one namespace in each queue.
 const WRITES_MAX: usize = 16;
 
 pub(super) struct SleepQueues {
@@ -54,6 +54,7 @@ mod tests {
             let write = SleepWrite::RemoveRecord(object(None));
             let queue = queues.queue_of(&write);
             queue.offer(
+                "shop",
                 number.to_string().into(),
                 write,
                 pending::<kube::Result<()>>(),
@@ -63,6 +64,7 @@ mod tests {
         let urgent = SleepWrite::PostponeStart(object(None));
         let queue = queues.queue_of(&urgent);
         queue.offer(
+            "shop",
             "web".into(),
             urgent.clone(),
             ready(Ok::<_, kube::Error>(())),

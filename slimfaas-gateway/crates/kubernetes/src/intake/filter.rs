@@ -1,0 +1,301 @@
+//! Passes the objects of one watch through the ledger, and lists namespaces again at its request.
+//!
+//! The watch goes on during such a list, so that no other namespace waits. It has the last word on
+//! each object, since it will report all later versions too.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use futures::channel::mpsc;
+use futures::stream::{BoxStream, StreamExt};
+use kube::Resource;
+use kube::runtime::watcher::{self, Event};
+use slimfaas_kube_objects::bounds;
+use slimfaas_kube_objects::object::Uid;
+use slimfaas_kube_objects::watches::WatchNotice;
+use slimfaas_kube_objects::watches::backoff::is_unknown_kind;
+use slimfaas_platform::clock;
+
+use super::ledger::{FactCharge, WatchId, WatchRequest};
+use super::{Charged, FactIntake, TenantChange};
+use crate::turns::TIME_SLICE;
+
+/// Memory for the entries that refer to an object, here and in the index, in bytes.
+const ENTRY_BYTES: usize = 256;
+
+pub(super) type ObjectEvents<C> = BoxStream<'static, watcher::Result<Event<WatchedObject<C>>>>;
+
+/// Starts a watcher for one namespace, or for the watch's whole scope.
+type OpenWatcher<C> = Box<dyn Fn(Option<&str>) -> ObjectEvents<C> + Send>;
+
+/// One version of an object of any kind.
+pub(super) struct WatchedObject<C> {
+    namespace: Arc<str>,
+    uid: Uid,
+    is_beyond_bounds: bool,
+    /// `None` if the object is irrelevant or deleted.
+    facts: Option<C>,
+}
+
+impl<C> WatchedObject<C> {
+    fn of<K: Resource>(object: K, read: impl Fn(K) -> Option<C>) -> Self {
+        let metadata = object.meta();
+        Self {
+            namespace: metadata.namespace.as_deref().unwrap_or_default().into(),
+            uid: metadata.uid.as_deref().unwrap_or_default().into(),
+            is_beyond_bounds: bounds::is_outline(metadata),
+            facts: read(object),
+        }
+    }
+}
+
+pub(super) fn read_event<K: Resource, C>(
+    event: Event<K>,
+    read: impl Fn(K) -> Option<C>,
+) -> Event<WatchedObject<C>> {
+    match event {
+        Event::Init => Event::Init,
+        Event::InitApply(object) => Event::InitApply(WatchedObject::of(object, read)),
+        Event::InitDone => Event::InitDone,
+        Event::Apply(object) => Event::Apply(WatchedObject::of(object, read)),
+        Event::Delete(object) => Event::Delete(WatchedObject {
+            is_beyond_bounds: false,
+            ..WatchedObject::of(object, |_| None)
+        }),
+    }
+}
+
+pub(super) struct WatchFilter<C> {
+    intake: Arc<FactIntake>,
+    id: WatchId,
+    requests: mpsc::UnboundedReceiver<WatchRequest>,
+    open: OpenWatcher<C>,
+    wrap_notice: Box<dyn Fn(WatchNotice) -> C + Send>,
+    events: ObjectEvents<C>,
+    lists: BTreeMap<Arc<str>, NamespaceList<C>>,
+    /// The objects that the consumer has, by namespace.
+    kept: BTreeMap<Arc<str>, BTreeMap<Uid, FactCharge>>,
+    /// The namespace of each kept object that the current relist has not shown yet.
+    unseen: BTreeMap<Uid, Arc<str>>,
+    output: VecDeque<TenantChange<C>>,
+}
+
+struct NamespaceList<C> {
+    events: ObjectEvents<C>,
+    /// The objects that the watch has reported since the list began.
+    superseded: BTreeSet<Uid>,
+}
+
+impl<C: Charged> WatchFilter<C> {
+    pub(super) fn new(
+        intake: Arc<FactIntake>,
+        open: OpenWatcher<C>,
+        wrap_notice: Box<dyn Fn(WatchNotice) -> C + Send>,
+    ) -> Self {
+        let (id, requests) = intake.ledger().register();
+        Self {
+            intake,
+            id,
+            requests,
+            events: open(None),
+            open,
+            wrap_notice,
+            lists: BTreeMap::new(),
+            kept: BTreeMap::new(),
+            unseen: BTreeMap::new(),
+            output: VecDeque::new(),
+        }
+    }
+
+    pub(super) fn poll_change(&mut self, context: &mut Context<'_>) -> Poll<TenantChange<C>> {
+        let started_at = clock::now();
+        loop {
+            // The output comes first, so a list ends only after the consumer has its objects.
+            if let Some(change) = self.output.pop_front() {
+                return Poll::Ready(change);
+            }
+            self.output.shrink_to(4);
+
+            // A flood of dropped objects has no output, and must not keep the thread either.
+            if started_at.elapsed() >= TIME_SLICE {
+                context.waker().wake_by_ref();
+                return Poll::Pending;
+            }
+
+            while let Poll::Ready(Some(request)) = self.requests.poll_next_unpin(context) {
+                self.handle_request(request);
+            }
+            let has_listed = self.poll_lists(context);
+            match self.events.poll_next_unpin(context) {
+                Poll::Ready(Some(event)) => self.apply_watch_event(event),
+                _ if has_listed || !self.output.is_empty() => {}
+                _ => return Poll::Pending,
+            }
+        }
+    }
+
+    fn handle_request(&mut self, request: WatchRequest) {
+        match request {
+            WatchRequest::List(namespace) => {
+                let list = NamespaceList {
+                    events: (self.open)(Some(&namespace)),
+                    superseded: BTreeSet::new(),
+                };
+                self.lists.insert(namespace, list);
+            }
+            WatchRequest::Evict(namespace) => {
+                for (uid, charge) in self.kept.get(&namespace).cloned().unwrap_or_default() {
+                    if !self
+                        .intake
+                        .ledger()
+                        .wants(self.id, &namespace, charge.purpose)
+                    {
+                        self.remove(&namespace, &uid);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Applies at most one event of each list, and returns whether there was any.
+    fn poll_lists(&mut self, context: &mut Context<'_>) -> bool {
+        let mut events = Vec::new();
+        for (namespace, list) in &mut self.lists {
+            if let Poll::Ready(Some(event)) = list.events.poll_next_unpin(context) {
+                events.push((Arc::clone(namespace), event));
+            }
+        }
+
+        let has_events = !events.is_empty();
+        for (namespace, event) in events {
+            self.apply_list_event(&namespace, event);
+        }
+        has_events
+    }
+
+    fn apply_list_event(
+        &mut self,
+        namespace: &Arc<str>,
+        event: watcher::Result<Event<WatchedObject<C>>>,
+    ) {
+        let Some(list) = self.lists.get_mut(namespace) else {
+            return;
+        };
+
+        match event {
+            Ok(Event::Init) => list.superseded.clear(),
+            Ok(Event::InitApply(object)) => {
+                if !list.superseded.contains(&object.uid) {
+                    self.put(object);
+                }
+            }
+            Err(error) if !is_unknown_kind(&error) => {
+                tracing::warn!(%namespace, %error, "failed to list a namespace; will retry");
+            }
+            // The list is done, or its kind has been uninstalled.
+            Ok(_) | Err(_) => {
+                self.lists.remove(namespace);
+                self.intake.ledger().finish_list(self.id, namespace);
+            }
+        }
+    }
+
+    fn apply_watch_event(&mut self, event: watcher::Result<Event<WatchedObject<C>>>) {
+        match event {
+            Ok(Event::Init) => self.begin_relist(),
+            Ok(Event::InitApply(object) | Event::Apply(object) | Event::Delete(object)) => {
+                if let Some(list) = self.lists.get_mut(&object.namespace) {
+                    list.superseded.insert(Uid::clone(&object.uid));
+                }
+                self.intake.ledger().note_change(&object.namespace);
+                self.put(object);
+            }
+            Ok(Event::InitDone) => {
+                // Objects that are missing from a relist were deleted while the watch was down.
+                for (uid, namespace) in std::mem::take(&mut self.unseen) {
+                    self.remove(&namespace, &uid);
+                }
+                self.notify(None, WatchNotice::Listed);
+            }
+            Err(error) => self.notify(None, WatchNotice::Failed(error)),
+        }
+    }
+
+    fn begin_relist(&mut self) {
+        for (namespace, objects) in &self.kept {
+            for uid in objects.keys() {
+                self.unseen.insert(Uid::clone(uid), Arc::clone(namespace));
+            }
+        }
+
+        // An older list may contain an object whose deletion the watch has missed.
+        for (namespace, list) in &mut self.lists {
+            list.events = (self.open)(Some(namespace));
+        }
+    }
+
+    fn put(&mut self, object: WatchedObject<C>) {
+        let WatchedObject { namespace, uid, .. } = object;
+        self.unseen.remove(&uid);
+        if object.is_beyond_bounds && C::MUST_BE_READABLE {
+            self.intake.ledger().note_unreadable(self.id, &namespace);
+        }
+
+        let Some(change) = object.facts else {
+            return self.remove(&namespace, &uid);
+        };
+        let purpose = change.purpose();
+        if !self.intake.ledger().wants(self.id, &namespace, purpose) {
+            return self.remove(&namespace, &uid);
+        }
+
+        let former = self
+            .kept
+            .get(&namespace)
+            .and_then(|kept| kept.get(&uid))
+            .copied();
+        let bytes = ENTRY_BYTES + change.bytes();
+        let charge = self
+            .intake
+            .ledger()
+            .charge(self.id, &namespace, purpose, bytes, former);
+        match charge {
+            Some(charge) => {
+                self.kept
+                    .entry(Arc::clone(&namespace))
+                    .or_default()
+                    .insert(uid, charge);
+                let namespace = Some(namespace);
+                self.output.push_back(TenantChange { namespace, change });
+            }
+            // Nothing evaluates the outdated version, whereas its removal would look like a deletion.
+            None if former.is_some_and(FactCharge::is_only_for_evaluation) => {}
+            None => self.remove(&namespace, &uid),
+        }
+    }
+
+    /// Reports an object as gone, if the consumer has it.
+    fn remove(&mut self, namespace: &Arc<str>, uid: &Uid) {
+        let Some(kept) = self.kept.get_mut(namespace) else {
+            return;
+        };
+        let Some(charge) = kept.remove(uid) else {
+            return;
+        };
+
+        if kept.is_empty() {
+            self.kept.remove(namespace);
+        }
+        self.intake.ledger().release(namespace, charge);
+        self.notify(
+            Some(Arc::clone(namespace)),
+            WatchNotice::Gone(Uid::clone(uid)),
+        );
+    }
+
+    fn notify(&mut self, namespace: Option<Arc<str>>, notice: WatchNotice) {
+        let change = (self.wrap_notice)(notice);
+        self.output.push_back(TenantChange { namespace, change });
+    }
+}

@@ -1,0 +1,306 @@
+//! One cluster-wide watch of a gateway with 256 MiB. The namespace `shop` is always served.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures::FutureExt;
+use futures::channel::mpsc;
+use k8s_openapi::api::core::v1::ConfigMap;
+use kube::ResourceExt;
+use kube::runtime::watcher::Event;
+use slimfaas_platform::clock;
+use slimfaas_registry::listing::{Excess, ListState};
+
+use super::*;
+
+const MIB: usize = 1 << 20;
+
+enum TestChange {
+    Put { name: String, bytes: usize },
+    Notice(WatchNotice),
+}
+
+impl Charged for TestChange {
+    fn purpose(&self) -> FactPurpose {
+        match self {
+            Self::Put { name, .. } if name.starts_with("pod") => FactPurpose::Caller,
+            Self::Put { name, .. } => FactPurpose::of_sleeper(SleepKind::CronJob, name),
+            Self::Notice(_) => unreachable!("a notice has no facts"),
+        }
+    }
+
+    fn bytes(&self) -> usize {
+        match self {
+            Self::Put { bytes, .. } => *bytes,
+            Self::Notice(_) => unreachable!("a notice has no facts"),
+        }
+    }
+}
+
+type EventFeed = mpsc::UnboundedSender<Event<ConfigMap>>;
+
+struct TestWatch {
+    intake: Arc<FactIntake>,
+    changes: BoxStream<'static, TenantChange<TestChange>>,
+    /// The cluster-wide watch under the empty name, and the lists that await their response.
+    feeds: Arc<Mutex<BTreeMap<String, EventFeed>>>,
+    stored: BTreeMap<String, ConfigMap>,
+    /// The size of each object that the consumer has.
+    held: BTreeMap<String, usize>,
+}
+
+fn read(object: ConfigMap) -> Option<TestChange> {
+    Some(TestChange::Put {
+        name: object.metadata.uid?,
+        bytes: object.data?["bytes"].parse().ok()?,
+    })
+}
+
+impl TestWatch {
+    fn serving(namespaces: &[&str]) -> Self {
+        let mut names = vec!["shop".to_owned()];
+        names.extend(namespaces.iter().map(ToString::to_string));
+        let selection = NamespaceSelection::new("slimfaas", &names, None);
+        let intake = FactIntake::new("slimfaas", &selection, Some(256 << 20));
+
+        let feeds = Arc::<Mutex<BTreeMap<_, _>>>::default();
+        let opened = Arc::clone(&feeds);
+        let open = move |namespace: Option<&str>| {
+            let (feed, events) = mpsc::unbounded();
+            opened
+                .lock()
+                .insert(namespace.unwrap_or_default().to_owned(), feed);
+            events
+                .map(|event| Ok(filter::read_event(event, read)))
+                .boxed()
+        };
+        let filter = WatchFilter::new(
+            Arc::clone(&intake),
+            Box::new(open),
+            Box::new(TestChange::Notice),
+        );
+
+        Self {
+            changes: intake.filter(filter),
+            intake,
+            feeds,
+            stored: BTreeMap::new(),
+            held: BTreeMap::new(),
+        }
+    }
+
+    fn put(&mut self, namespace: &str, name: &str, bytes: usize) {
+        let mut object = ConfigMap::default();
+        object.metadata.namespace = Some(namespace.to_owned());
+        object.metadata.uid = Some(name.to_owned());
+        object.data = Some([("bytes".to_owned(), bytes.to_string())].into());
+
+        self.stored.insert(name.to_owned(), object.clone());
+        self.send(Event::Apply(object));
+    }
+
+    fn flood(&mut self, namespace: &str, prefix: &str) {
+        for number in 0..300 {
+            self.put(namespace, &format!("{prefix}{number}"), MIB);
+        }
+    }
+
+    fn delete(&mut self, name: &str) {
+        let object = self.stored.remove(name).unwrap();
+        self.send(Event::Delete(object));
+    }
+
+    fn send(&mut self, event: Event<ConfigMap>) {
+        self.feeds.lock()[""].unbounded_send(event).unwrap();
+        self.consume();
+    }
+
+    fn set_records(&mut self, namespace: &str, names: &[&str]) {
+        let keys: Vec<_> = names
+            .iter()
+            .map(|name| SleepKind::CronJob.record_key(name))
+            .collect();
+        self.intake
+            .ledger()
+            .set_recorded(&namespace.into(), keys.iter().map(String::as_str));
+        self.consume();
+    }
+
+    fn consume(&mut self) {
+        self.intake.ledger().retry_due(clock::now());
+        while let Some(Some(next)) = self.changes.next().now_or_never() {
+            match next.change {
+                TestChange::Put { name, bytes } => self.held.insert(name, bytes),
+                TestChange::Notice(WatchNotice::Gone(uid)) => self.held.remove(&*uid),
+                TestChange::Notice(_) => None,
+            };
+        }
+    }
+
+    /// Answers the list of a namespace, and returns whether one was requested.
+    fn answer_list(&mut self, namespace: &str) -> bool {
+        self.consume();
+        let Some(feed) = self.feeds.lock().remove(namespace) else {
+            return false;
+        };
+
+        for object in self.stored.values() {
+            if object.namespace().unwrap() == namespace {
+                feed.unbounded_send(Event::InitApply(object.clone()))
+                    .unwrap();
+            }
+        }
+        feed.unbounded_send(Event::InitDone).unwrap();
+        self.consume();
+        true
+    }
+
+    fn names(&self) -> Vec<&str> {
+        self.held.keys().map(String::as_str).collect()
+    }
+
+    fn held_mib(&self) -> usize {
+        self.held.values().sum::<usize>() / MIB
+    }
+
+    fn state(&self, namespace: &str) -> Option<ListState> {
+        self.intake.ledger().listing().state(namespace)
+    }
+}
+
+const OUT_OF_MEMORY: Option<ListState> = Some(ListState::NotEvaluable(Excess::Memory));
+
+async fn wait(seconds: u64) {
+    tokio::time::advance(Duration::from_secs(seconds)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn of_a_foreign_namespace_only_callers_and_recorded_objects_are_kept() {
+    let mut watch = TestWatch::serving(&[]);
+    watch.flood("other", "junk");
+    watch.put("other", "pod", 100);
+    watch.put("other", "sleeper", 100);
+    assert_eq!(watch.names(), ["pod"]);
+
+    watch.set_records("other", &["sleeper"]);
+    assert!(watch.answer_list("other"));
+    assert_eq!(watch.names(), ["pod", "sleeper"]);
+
+    watch.set_records("other", &[]);
+    watch.delete("pod");
+    assert_eq!(watch.intake.ledger().pool().used(), 0);
+
+    watch.flood("other", "pod");
+    assert_eq!(watch.held_mib(), 38);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_namespace_joins_and_leaves_without_a_delay() {
+    let mut watch = TestWatch::serving(&[]);
+    watch.put("other", "awake", 100);
+    watch.put("other", "sleeper", 100);
+
+    watch.intake.ledger().select(&"other".into());
+    assert_eq!(watch.state("other"), Some(ListState::Partial));
+    assert!(watch.answer_list("other"));
+    assert_eq!(watch.state("other"), None);
+    assert_eq!(watch.names(), ["awake", "sleeper"]);
+
+    watch.set_records("other", &["sleeper"]);
+    watch.intake.ledger().deselect(&"other".into());
+    watch.consume();
+    assert_eq!(watch.names(), ["sleeper"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_list_undoes_nothing_that_the_watch_has_reported() {
+    let mut watch = TestWatch::serving(&[]);
+    watch.put("other", "deleted", 1);
+    watch.put("other", "updated", 1);
+    watch.intake.ledger().select(&"other".into());
+    watch.consume();
+    let snapshot = watch.stored.clone();
+
+    watch.delete("deleted");
+    watch.put("other", "updated", 2);
+    watch.stored = snapshot;
+
+    assert!(watch.answer_list("other"));
+    assert_eq!(watch.held, [("updated".to_owned(), 2)].into());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_relist_releases_the_objects_that_were_deleted_meanwhile() {
+    let mut watch = TestWatch::serving(&[]);
+    watch.put("shop", "deleted", MIB);
+    watch.put("shop", "kept", 1);
+
+    watch.send(Event::Init);
+    watch.send(Event::InitApply(watch.stored["kept"].clone()));
+    watch.send(Event::InitDone);
+
+    assert_eq!(watch.names(), ["kept"]);
+    assert!(watch.intake.ledger().pool().used() < 1000);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_flood_closes_only_its_namespace_until_its_objects_go() {
+    let mut watch = TestWatch::serving(&["rival"]);
+    watch.flood("rival", "junk");
+    watch.put("rival", "late", 100);
+    assert_eq!(watch.held_mib(), 95);
+    assert_eq!(watch.state("rival"), OUT_OF_MEMORY);
+
+    watch.put("shop", "web", 40 * MIB);
+    assert_eq!(watch.state("shop"), None);
+
+    for number in 0..300 {
+        watch.delete(&format!("junk{number}"));
+    }
+    wait(5).await;
+    assert!(watch.answer_list("rival"));
+    assert_eq!(watch.state("rival"), None);
+    assert_eq!(watch.names(), ["late", "web"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn floods_leave_room_for_what_must_be_restored() {
+    let mut watch = TestWatch::serving(&["rival"]);
+    watch.flood("rival", "junk");
+    watch.flood("rival", "pod");
+    watch.put("rival", "sleeper", MIB);
+
+    watch.set_records("rival", &["sleeper"]);
+    wait(5).await;
+
+    assert!(watch.answer_list("rival"));
+    assert!(watch.held.contains_key("sleeper"));
+    assert_eq!(watch.state("rival"), OUT_OF_MEMORY);
+}
+
+#[tokio::test(start_paused = true)]
+async fn lists_of_a_closed_namespace_follow_its_changes_at_a_limited_rate() {
+    let mut watch = TestWatch::serving(&["rival"]);
+    watch.flood("rival", "junk");
+
+    let mut lists = 0;
+    for second in 0..240 {
+        if second < 60 {
+            watch.put("rival", "churn", second);
+        }
+        wait(1).await;
+        lists += usize::from(watch.answer_list("rival"));
+        assert_eq!(watch.state("rival"), OUT_OF_MEMORY);
+    }
+    assert_eq!(lists, 12);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_gateways_own_namespace_has_no_budget() {
+    let mut watch = TestWatch::serving(&[]);
+
+    watch.flood("slimfaas", "junk");
+
+    assert_eq!(watch.held_mib(), 300);
+    assert_eq!(watch.state("slimfaas"), None);
+}

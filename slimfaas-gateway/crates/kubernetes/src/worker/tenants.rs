@@ -1,0 +1,175 @@
+//! Decides which namespaces the worker serves, and divides its time among them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use slimfaas_platform::clock::{self, Instant};
+use slimfaas_registry::listing::{Excess, ListState, Listing};
+
+use super::KubeWorker;
+use crate::index::policies::PolicyGateway;
+use crate::turns::WorkerTurn;
+
+/// A namespace's changes cannot wait, since the watches are shared. So it is closed once they are
+/// this far ahead of their pace, which takes ten seconds of the whole thread.
+const CHURN_DELAY_MAX: Duration = Duration::from_secs(22);
+
+impl KubeWorker {
+    /// Charges a namespace for the change that was applied since `started_at`.
+    pub(super) fn charge_change(&mut self, namespace: &Arc<str>, started_at: Instant) {
+        let now = clock::now();
+        self.churn.charge(namespace, started_at, now);
+        if self.churn.delay(namespace, now) > CHURN_DELAY_MAX {
+            self.kube.intake.ledger().close(namespace, Excess::Churn);
+        }
+    }
+
+    /// Starts the ledger's attempts that are due, and notes what it has decided since the last call.
+    pub(super) fn follow_ledger(&mut self) {
+        let mut ledger = self.kube.intake.ledger();
+        self.next_retry = ledger.retry_due(clock::now());
+        let admitted = ledger.listing();
+
+        if admitted != self.admitted {
+            self.admitted = admitted;
+            self.unpublished.namespaces_changed = true;
+        }
+    }
+
+    fn selected_namespaces(&self) -> BTreeSet<Arc<str>> {
+        let mut selected = self.kube.namespaces.names.clone();
+        selected.extend(self.namespaces.keys().cloned());
+        selected
+    }
+
+    /// Tells the index which namespaces are served, and describes this gateway to their policies.
+    pub(super) fn update_served_namespaces(&mut self) {
+        let selected = self.selected_namespaces();
+        let joining = self.admit_namespaces(&selected);
+        let listing = self.lists.listing().intersection(&self.admitted);
+
+        let mut index = self.kube.index_mut();
+        log_changes(index.namespaces.listing(), &listing);
+        index.joining.extend(joining);
+        let affected = index.set_served(selected.clone(), listing);
+        self.unpublished.functions.extend(affected);
+
+        let options = &self.kube.options;
+        if let Some(ports) = options.service_ports.clone() {
+            let gateway = PolicyGateway {
+                namespace: options.namespace.clone(),
+                labels: index.pods.labels_of(&options.namespace, &options.pod_name),
+                ports,
+                served: selected.iter().map(ToString::to_string).collect(),
+            };
+            index.policies.set_gateway(gateway);
+        }
+    }
+
+    /// Returns the namespaces that have become complete and are within their budget of work, each
+    /// with the state to show until its functions are published.
+    fn admit_namespaces(&mut self, selected: &BTreeSet<Arc<str>>) -> BTreeMap<Arc<str>, ListState> {
+        let complete = self.lists.listing().intersection(&self.admitted);
+        let former = self.kube.index().namespaces.served().clone();
+
+        let mut joining = BTreeMap::new();
+        for name in selected {
+            if complete.covers(name) && !former.includes(name) && self.enforce_work_budget(name) {
+                let state = former.listing.state(name).unwrap_or(ListState::Partial);
+                joining.insert(Arc::clone(name), state);
+            }
+        }
+        self.admitted = self.kube.intake.ledger().listing();
+        joining
+    }
+
+    /// Closes a namespace that exceeds its budget of work. Returns whether it may be evaluated.
+    fn enforce_work_budget(&self, namespace: &Arc<str>) -> bool {
+        if **namespace == *self.kube.options.namespace {
+            return true;
+        }
+
+        let Err(excess) = self.kube.index().check_work(namespace) else {
+            return true;
+        };
+        self.kube.intake.ledger().close(namespace, excess);
+        false
+    }
+
+    /// Shows in which namespaces the registry has all functions.
+    pub(super) fn publish_listing(&self) {
+        let joining = Listing::AllExcept(self.kube.index().joining.clone());
+        let listing = self
+            .lists
+            .strict_listing(&self.selected_namespaces())
+            .intersection(&self.admitted)
+            .intersection(&joining);
+
+        self.kube.registry.set_listing(listing);
+        self.kube.jobs.namespaces_changed();
+        self.kube.switches.namespaces_changed();
+    }
+
+    /// Ends the joining of the namespaces that are published, and returns whether there was one.
+    pub(super) fn finish_joins(&self) -> bool {
+        let joining = &mut self.kube.index_mut().joining;
+        let count = joining.len();
+        joining.retain(|namespace, _| self.turns.contains(namespace));
+        joining.len() < count
+    }
+
+    /// Publishes as many functions of a namespace as fit one time slice.
+    pub(super) fn take_turn(&mut self, namespace: Arc<str>) {
+        let mut turn = WorkerTurn::begin(namespace);
+
+        if self.prepare_plans(&turn) {
+            let mut plans = BTreeMap::new();
+            while let Some(id) = self.turns.pop(&mut turn) {
+                let plan = self.kube.index().plan(&id);
+                plans.insert(id, plan);
+            }
+            self.publish(plans);
+        }
+        self.turns.charge(&turn);
+    }
+
+    /// Parses a namespace's outdated workloads, on any of which a plan may depend. Returns whether
+    /// plans can be resolved in this turn.
+    fn prepare_plans(&mut self, turn: &WorkerTurn) -> bool {
+        let namespace = &turn.namespace;
+        while self.kube.index_mut().parse_next(namespace) {
+            if turn.is_over() {
+                return false;
+            }
+        }
+
+        if !self.kube.index_mut().take_redefined(namespace) {
+            return true;
+        }
+        self.turns
+            .extend(self.kube.index().members_woken_by_others(namespace));
+        self.enforce_work_budget(namespace)
+    }
+}
+
+/// Logs the namespaces that are left out, and those that have caught up since.
+fn log_changes(former: &Listing, current: &Listing) {
+    for namespace in current.unlisted() {
+        match current.excess(namespace) {
+            Some(excess) if former.excess(namespace) != Some(excess) => tracing::warn!(
+                %namespace,
+                "stopped evaluating a namespace, which stays awake without functions: {excess}"
+            ),
+            None if *former == Listing::Nothing => tracing::warn!(
+                %namespace,
+                "failed to list a namespace; serving the others, and will retry (if it was deleted, \
+                 remove it from SlimFaas__Namespaces)"
+            ),
+            _ => {}
+        }
+    }
+    for namespace in former.unlisted().filter(|name| current.covers(name)) {
+        tracing::info!(%namespace, "listed a namespace; serving it now");
+    }
+}

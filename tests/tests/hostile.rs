@@ -5,6 +5,7 @@
 )]
 
 mod hostile {
+    mod budgets;
     mod buffers;
     mod connections;
     mod documents;

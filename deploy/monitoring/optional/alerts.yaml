@@ -294,6 +294,13 @@ spec:
             runbook: >-
               If the namespace was deleted, remove it from the chart's `namespaces`. Otherwise `slimfaas check` names
               the missing permission, and the gateway's log the kind whose list fails.
+        - alert: SlimFaasNamespaceNotEvaluable
+          expr: max by (namespace) (slimfaas_namespace_not_evaluable) > 0
+          for: 5m
+          labels: {severity: warning}
+          annotations:
+            summary: The namespace {{ $labels.namespace }} exceeds its budget, so it stays awake and its functions answer 503.
+            runbook: The metric's label `reason` names the cause, and the gateway's log gives the remedy.
         - alert: SlimFaasWatchesFailing
           expr: sum by (namespace) (increase(slimfaas_api_server_watch_failures_total[3m])) > 0
           for: 10m

@@ -152,6 +152,10 @@ tests:
       - {series: 'slimfaas_namespace_unlisted{namespace="ill"}', values: 1x21}
       - {series: 'slimfaas_namespace_unlisted{namespace="well"}', values: _x19 1 stale}
 
+      # SlimFaasNamespaceNotEvaluable: lasting; until a large object is deleted.
+      - {series: 'slimfaas_namespace_not_evaluable{namespace="ill", reason="memory"}', values: 1x21}
+      - {series: 'slimfaas_namespace_not_evaluable{namespace="well", reason="object_size"}', values: _x19 1 stale}
+
       # SlimFaasWatchesFailing: lasting; during a restart of the API server.
       - {series: 'slimfaas_api_server_watch_failures_total{namespace="ill"}', values: 0+2x21}
       - {series: 'slimfaas_api_server_watch_failures_total{namespace="well"}', values: 0x17 9x4}
@@ -281,6 +285,7 @@ tests:
           - {value: 1, labels: '{alertname="SlimFaasAgentDown", namespace="ill", pod="slimfaas-agent-c"}'}
           - {value: 1, labels: '{alertname="SlimFaasAgentDown", namespace="alone"}'}
           - {value: 1, labels: '{alertname="SlimFaasNoKafkaConnector", namespace="ill"}'}
+          - {value: 1, labels: '{alertname="SlimFaasNamespaceNotEvaluable", namespace="ill"}'}
           - {value: 1, labels: '{alertname="SlimFaasNamespaceUnlisted", namespace="ill"}'}
           - {value: 1, labels: '{alertname="SlimFaasWatchesFailing", namespace="ill"}'}
           - {value: 1, labels: '{alertname="SlimFaasApiServerSlow", namespace="ill"}'}

@@ -56,7 +56,10 @@ fn kube_options(config: &Config) -> Result<KubeOptions, UrlError> {
         service_ports: config.service_ports.clone(),
         release_percent: config.release_percent,
         configured_jobs: config.jobs_configuration.jobs.keys().cloned().collect(),
-        memory_limit: ProcessResources::of_process().memory,
+        memory_limit: config
+            .limits
+            .memory_bytes
+            .or(ProcessResources::of_process().memory),
     })
 }
 

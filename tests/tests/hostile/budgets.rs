@@ -15,7 +15,7 @@ use slimfaas_tests::{http1, metrics};
 const TOKEN: &str = "the-token-of-the-gateways-administrator";
 const TIMEOUT: Duration = Duration::from_secs(180);
 
-/// A small limit needs few objects. A served namespace may have 24 MiB of it.
+/// A small limit needs few objects. A served namespace may have 4 MiB of large ones.
 const MEMORY_LIMIT: &str = "67108864";
 
 struct Tenants {

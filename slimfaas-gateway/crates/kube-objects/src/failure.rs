@@ -1,6 +1,7 @@
 //! Derives why pods are not created or do not start, from the status of objects and from Events.
 //! Pure.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::apps::v1::Deployment;
@@ -286,6 +287,7 @@ fn text(field: &Option<String>) -> &str {
 pub struct StartEvent {
     uid: Uid,
     about: Uid,
+    namespace: String,
     /// Time of the last occurrence, in Unix seconds.
     at: i64,
     failure: StartFailure,
@@ -301,6 +303,7 @@ impl StartEvent {
             failure: StartFailure::new(severity, text(&event.reason), text(&event.message)),
             uid: event.metadata.uid?.into(),
             about: event.involved_object.uid?.into(),
+            namespace: event.metadata.namespace.unwrap_or_default(),
             at: time.0.as_second(),
         })
     }
@@ -347,8 +350,15 @@ impl StartEvents {
         }
     }
 
+    /// Evicts from the namespace with the most Events, so that a flood displaces only its own.
     fn evict_oldest(&mut self) {
-        if let Some(oldest) = self.0.values().min_by_key(|event| event.at) {
+        let mut counts = BTreeMap::<&str, usize>::new();
+        for event in self.0.values() {
+            *counts.entry(&event.namespace).or_default() += 1;
+        }
+
+        let rank = |event: &&StartEvent| (Reverse(counts[&*event.namespace]), event.at);
+        if let Some(oldest) = self.0.values().min_by_key(rank) {
             let object = Uid::clone(&oldest.about);
             self.0.remove(&object);
         }

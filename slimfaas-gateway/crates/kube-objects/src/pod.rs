@@ -170,6 +170,14 @@ impl PodFacts {
         })
     }
 
+    /// Drops the facts that only describe the pod as a replica. The rest has a few KiB at most.
+    pub fn reduce_to_caller(&mut self) {
+        self.serving.checks = None;
+        self.ports = PodPorts::default();
+        self.requests = None;
+        self.failure = None;
+    }
+
     /// The pod has an address of its own and may accept connections.
     pub fn can_serve(&self) -> bool {
         let is_alive = matches!(

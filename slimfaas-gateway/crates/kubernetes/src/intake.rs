@@ -30,6 +30,9 @@ pub(crate) enum FactPurpose {
     Evaluation,
     /// The object identifies a caller, or decides the way of its calls.
     Caller,
+    /// The reduced facts of a pod that has an address. They are never dropped, or a tenant could
+    /// hide its pods behind a flood. The capacity of the nodes bounds their number.
+    Address,
     /// The object is needed to undo a sleep.
     Restore,
     /// `Restore` while the object has this record, and otherwise `Evaluation`.
@@ -51,6 +54,11 @@ pub(crate) trait Charged: Send + 'static {
 
     /// Estimates the memory of the facts, and of all that is derived from them.
     fn bytes(&self) -> usize;
+
+    /// Drops the facts that only an evaluation needs, and returns the purpose of the rest.
+    fn reduce(&mut self) -> FactPurpose {
+        self.purpose()
+    }
 }
 
 /// A change, with the namespace of its object if it has one.

@@ -153,7 +153,8 @@ impl ScaleAgenda {
             && let Some(tracked) = self.groups.get_mut(&previous)
         {
             tracked.members.remove(id);
-            self.due.extend(tracked.members.iter().cloned());
+            // A decision for one member includes the whole group.
+            self.due.extend(tracked.members.first().cloned());
             if tracked.members.is_empty() {
                 self.groups.remove(&previous);
             }

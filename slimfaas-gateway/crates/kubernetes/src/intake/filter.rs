@@ -18,7 +18,7 @@ use slimfaas_kube_objects::watches::backoff::is_unknown_kind;
 use slimfaas_platform::clock;
 
 use super::ledger::{FactCharge, WatchId, WatchRequest};
-use super::{Charged, FactIntake, TenantChange};
+use super::{Charged, FactIntake, FactPurpose, TenantChange};
 use crate::turns::TIME_SLICE;
 
 /// Memory for the entries that refer to an object, here and in the index, in bytes.
@@ -242,10 +242,18 @@ impl<C: Charged> WatchFilter<C> {
             self.intake.ledger().note_unreadable(self.id, &namespace);
         }
 
-        let Some(change) = object.facts else {
+        let Some(mut change) = object.facts else {
             return self.remove(&namespace, &uid);
         };
-        let purpose = change.purpose();
+        let is_selected = self
+            .intake
+            .ledger()
+            .wants(self.id, &namespace, FactPurpose::Evaluation);
+        let purpose = if is_selected {
+            change.purpose()
+        } else {
+            change.reduce()
+        };
         if !self.intake.ledger().wants(self.id, &namespace, purpose) {
             return self.remove(&namespace, &uid);
         }
@@ -255,11 +263,11 @@ impl<C: Charged> WatchFilter<C> {
             .get(&namespace)
             .and_then(|kept| kept.get(&uid))
             .copied();
-        let bytes = ENTRY_BYTES + change.bytes();
-        let charge = self
-            .intake
-            .ledger()
-            .charge(self.id, &namespace, purpose, bytes, former);
+        let mut charge = self.charge(&namespace, purpose, &change, former);
+        if charge.is_none() && change.reduce() == FactPurpose::Address {
+            charge = self.charge(&namespace, FactPurpose::Address, &change, former);
+        }
+
         match charge {
             Some(charge) => {
                 self.kept
@@ -273,6 +281,19 @@ impl<C: Charged> WatchFilter<C> {
             None if former.is_some_and(FactCharge::is_only_for_evaluation) => {}
             None => self.remove(&namespace, &uid),
         }
+    }
+
+    fn charge(
+        &self,
+        namespace: &Arc<str>,
+        purpose: FactPurpose,
+        change: &C,
+        former: Option<FactCharge>,
+    ) -> Option<FactCharge> {
+        let bytes = ENTRY_BYTES + change.bytes();
+        self.intake
+            .ledger()
+            .charge(self.id, namespace, purpose, bytes, former)
     }
 
     /// Reports an object as gone, if the consumer has it.

@@ -24,7 +24,14 @@ use super::FactPurpose;
 const ASSUMED_MEMORY_LIMIT: u64 = 2 << 30;
 
 /// For callers and for restores, any namespace may have one part in this many of the free memory.
-const RESERVE_PARTS: u64 = 4;
+const RESERVE_PARTS: u64 = 12;
+
+/// Size from which an object counts as large, in bytes. Ordinary facts have a few KiB.
+const LARGE_BYTES_MIN: u32 = 64 << 10;
+
+/// A namespace's large objects may have one part in this many of all memory. Filling the rest of
+/// its share takes so many objects that an ordinary ResourceQuota prevents it.
+const LARGE_PARTS: u64 = 12;
 
 /// Minimum time between two attempts to list a namespace.
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(5);
@@ -74,6 +81,14 @@ impl FactCharge {
         }
     }
 
+    fn large_bytes(self) -> u64 {
+        if self.bytes < LARGE_BYTES_MIN {
+            0
+        } else {
+            self.bytes.into()
+        }
+    }
+
     pub(super) fn is_only_for_evaluation(self) -> bool {
         self.effective_purpose() == FactPurpose::Evaluation
     }
@@ -96,6 +111,8 @@ pub(crate) struct NamespaceLedger {
 struct NamespaceAccount {
     is_selected: bool,
     bytes: Tally<FactPurpose>,
+    /// The part of all these bytes that large objects take.
+    large_bytes: u64,
     recorded: BTreeSet<RecordKey>,
     /// The watches that have dropped an object that is wanted.
     gaps: BTreeSet<WatchId>,
@@ -127,10 +144,19 @@ impl NamespaceAccount {
         }
     }
 
-    /// Returns whether the facts for `purpose` may grow by this many bytes of the `pool`.
-    fn has_room(&self, pool: Share, purpose: FactPurpose, growth: u64) -> bool {
+    /// Returns whether the `pool` has room for an object whose `charge` has grown by this many bytes.
+    fn has_room(&self, pool: Share, charge: FactCharge, growth: u64) -> bool {
+        let purpose = charge.effective_purpose();
+        if growth == 0 || purpose == FactPurpose::Address {
+            return true;
+        }
+
         let share = pool.leaving(Headroom::Half, self.total_bytes());
-        if growth == 0 || (self.is_selected && share.admits(growth)) {
+        let large = Share::new((pool.used() + pool.free()) / LARGE_PARTS, self.large_bytes);
+        if self.is_selected
+            && share.admits(growth)
+            && large.admits(growth.min(charge.large_bytes()))
+        {
             return true;
         }
 
@@ -344,7 +370,7 @@ impl NamespaceLedger {
         let growth = charge
             .bytes
             .saturating_sub(former.map_or(0, |former| former.bytes));
-        let has_room = is_exempt || account.has_room(pool, purpose, growth.into());
+        let has_room = is_exempt || account.has_room(pool, charge, growth.into());
 
         if !has_room || (account.is_closed && charge.is_only_for_evaluation()) {
             account.gaps.insert(watch);
@@ -353,6 +379,7 @@ impl NamespaceLedger {
         }
 
         account.bytes.add(purpose, charge.bytes.into());
+        account.large_bytes += charge.large_bytes();
         self.bytes += u64::from(charge.bytes);
         if let Some(former) = former {
             self.release(namespace, former);
@@ -362,9 +389,9 @@ impl NamespaceLedger {
 
     pub(super) fn release(&mut self, namespace: &Arc<str>, charge: FactCharge) {
         let bytes = u64::from(charge.bytes);
-        self.account(namespace)
-            .bytes
-            .remove(&charge.effective_purpose(), bytes);
+        let account = self.account(namespace);
+        account.bytes.remove(&charge.effective_purpose(), bytes);
+        account.large_bytes -= charge.large_bytes();
         self.bytes -= bytes;
     }
 

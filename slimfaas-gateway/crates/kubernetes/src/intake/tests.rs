@@ -29,6 +29,16 @@ impl Charged for TestChange {
         }
     }
 
+    fn reduce(&mut self) -> FactPurpose {
+        match self {
+            Self::Put { name, bytes } if name == "pod-running" => {
+                *bytes = 100;
+                FactPurpose::Address
+            }
+            _ => self.purpose(),
+        }
+    }
+
     fn bytes(&self) -> usize {
         match self {
             Self::Put { bytes, .. } => *bytes,
@@ -191,7 +201,7 @@ async fn of_a_foreign_namespace_only_callers_and_recorded_objects_are_kept() {
     assert_eq!(watch.intake.ledger().pool().used(), 0);
 
     watch.flood("other", "pod");
-    assert_eq!(watch.held_mib(), 38);
+    assert_eq!(watch.held_mib(), 14);
 }
 
 #[tokio::test(start_paused = true)]
@@ -248,10 +258,10 @@ async fn a_flood_closes_only_its_namespace_until_its_objects_go() {
     let mut watch = TestWatch::serving(&["rival"]);
     watch.flood("rival", "junk");
     watch.put("rival", "late", 100);
-    assert_eq!(watch.held_mib(), 95);
+    assert_eq!(watch.held_mib(), 15);
     assert_eq!(watch.state("rival"), OUT_OF_MEMORY);
 
-    watch.put("shop", "web", 40 * MIB);
+    watch.put("shop", "web", 15 * MIB);
     assert_eq!(watch.state("shop"), None);
 
     for number in 0..300 {
@@ -303,4 +313,28 @@ async fn the_gateways_own_namespace_has_no_budget() {
 
     assert_eq!(watch.held_mib(), 300);
     assert_eq!(watch.state("slimfaas"), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn small_objects_may_take_half_of_what_other_namespaces_leave() {
+    let mut watch = TestWatch::serving(&["rival"]);
+
+    for (namespace, total_mib) in [("rival", 95), ("shop", 143)] {
+        for number in 0..2000 {
+            watch.put(namespace, &format!("{namespace}{number}"), 60 << 10);
+        }
+        assert_eq!(watch.held_mib(), total_mib);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_flood_hides_a_running_pod() {
+    for namespace in ["shop", "other"] {
+        let mut watch = TestWatch::serving(&[]);
+        watch.flood(namespace, "pod");
+
+        watch.put(namespace, "pod-running", MIB);
+
+        assert_eq!(watch.held["pod-running"], 100);
+    }
 }

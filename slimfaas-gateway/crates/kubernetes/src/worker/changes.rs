@@ -91,6 +91,16 @@ impl Charged for Change {
         }
     }
 
+    fn reduce(&mut self) -> FactPurpose {
+        if let Self::Pod(pod) = self {
+            pod.reduce_to_caller();
+            if !pod.caller_addresses().is_empty() {
+                return FactPurpose::Address;
+            }
+        }
+        self.purpose()
+    }
+
     fn bytes(&self) -> usize {
         match self {
             Self::Workload(workload) => workload_bytes(workload),

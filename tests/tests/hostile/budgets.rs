@@ -209,6 +209,8 @@ fn costly_network_policies_close_only_their_namespace_and_lose_nothing() -> Resu
         create_costly_policies(&tenants.plane)?;
         tenants.check_wake("web")?;
         tenants.await_excess("selectors")?;
+        let why = tenants.administer("/status-group/queued.rival")?.text();
+        ensure!(why.contains("simplify the policies"), "{why}");
         tenants.await_replicas(&sleeper, 3)?;
         ensure!(tenants.gateway.get("/function/queued.rival/")?.status == 503);
 

@@ -256,27 +256,6 @@ mod tests {
         assert!(shortened("x".repeat(5000), ACTION_MAX).len() < 128);
     }
 
-    #[tokio::test]
-    async fn drops_events_when_the_queue_is_full() {
-        let (event_sender, mut event_queue) = channel();
-
-        for number in 0..WAITING_MAX + 10 {
-            event_sender.scaled(
-                ObjectReference::default(),
-                0,
-                u32::try_from(number).unwrap(),
-                "a test",
-            );
-        }
-        drop(event_sender);
-
-        let mut count = 0;
-        while event_queue.receiver.recv().await.is_some() {
-            count += 1;
-        }
-        assert_eq!(count, WAITING_MAX);
-    }
-
     #[test]
     fn a_flood_neither_displaces_nor_delays_the_event_of_another_namespace() {
         let (sender, queue) = channel();

@@ -7,6 +7,7 @@ use http::{HeaderValue, Response, StatusCode, header};
 use slimfaas_api::error::ProblemDetails;
 use slimfaas_config::plural::counted;
 use slimfaas_model::function::FunctionId;
+use slimfaas_registry::listing::Excess;
 
 use crate::budget::Exhausted;
 use crate::budget::body::Revoked;
@@ -128,6 +129,9 @@ pub enum Rejection {
          `slimfaas check`"
     )]
     NotListed,
+    /// [`Self::NotListed`] for an operator, who may learn which budget a namespace exceeds.
+    #[error("the namespace is not evaluable, and stays awake: {0}")]
+    NotEvaluable(Excess),
     /// The route only supports the methods in `allow`.
     #[error("this route takes {allow}")]
     MethodNotAllowed {
@@ -374,7 +378,7 @@ impl Rejection {
     pub fn name(&self) -> &'static str {
         match self {
             Self::NotFound => "not-found",
-            Self::NotListed => "not-listed",
+            Self::NotListed | Self::NotEvaluable(_) => "not-listed",
             Self::MethodNotAllowed { .. } => "method-not-allowed",
             Self::BadRequest(_) => "bad-request",
             Self::Untrusted(Untrusted::Origin) => "untrusted-origin",
@@ -445,6 +449,7 @@ impl Rejection {
             | Self::LogUnavailable
             | Self::GatewayUnreached
             | Self::NotListed
+            | Self::NotEvaluable(_)
             | Self::FunctionRemoved
             | Self::ConnectFailed
             | Self::ResponseTimeout { .. }
@@ -502,6 +507,7 @@ impl Rejection {
             | Self::LogUnavailable
             | Self::GatewayUnreached
             | Self::NotListed
+            | Self::NotEvaluable(_)
             | Self::FunctionRemoved => Side::Gateway,
             Self::StartFailed
             | Self::ConnectFailed
@@ -543,6 +549,7 @@ impl Rejection {
             | Self::LogUnavailable
             | Self::GatewayUnreached
             | Self::NotListed
+            | Self::NotEvaluable(_)
             | Self::FunctionRemoved
             | Self::ConnectFailed
             | Self::ResponseTimeout { .. }

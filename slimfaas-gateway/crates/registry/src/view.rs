@@ -280,6 +280,14 @@ impl View {
             functions
         })
     }
+
+    /// Returns those of [`Self::functions`] that are in one namespace.
+    pub fn functions_in(&self, namespace: &str) -> &[Arc<Function>] {
+        let all = self.functions();
+        let start = all.partition_point(|function| *function.id.namespace < *namespace);
+        let end = all.partition_point(|function| *function.id.namespace <= *namespace);
+        &all[start..end]
+    }
 }
 
 fn hash(namespace: &str, name: &str) -> u64 {

@@ -44,11 +44,12 @@ pub(super) fn describe(
     let explanation = history.explain(function);
     let now_ms = clock::unix_millis();
 
-    let dependency_problems = dependency_problems(view.functions(), &*api.orchestrator)
-        .into_iter()
-        .filter(|(owner, _)| owner == id)
-        .map(|(_, problem)| problem)
-        .collect();
+    let dependency_problems =
+        dependency_problems(view.functions_in(&id.namespace), &*api.orchestrator)
+            .into_iter()
+            .filter(|(owner, _)| owner == id)
+            .map(|(_, problem)| problem)
+            .collect();
 
     FunctionHistory {
         name: id.name.to_string(),

@@ -240,6 +240,12 @@ async fn dispatch(api: &Api, request: ApiRequest<'_>) -> Result<Response<Body>, 
 
     check_token(api, &request, route)?;
 
+    if let ApiRoute::History { name } | ApiRoute::GroupStatus { group: name } = route
+        && access::is_operator(api, &request)
+    {
+        status::check_evaluable(api, name)?;
+    }
+
     let is_answerable = |view: &View| route.is_answerable(view);
     if !api.registry.wait_for_listing(is_answerable).await {
         return Err(Rejection::NotListed.into());

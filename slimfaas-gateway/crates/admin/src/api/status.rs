@@ -1,5 +1,7 @@
 //! Serves `/status-functions`, `/status-function/{name}` and `/status-group/{name}`.
 
+use std::cell::LazyCell;
+
 use http::Response;
 use slimfaas_api::status::FunctionStatus;
 use slimfaas_model::function::FunctionId;
@@ -18,14 +20,19 @@ use super::state::Api;
 pub(super) async fn all(api: &Api, request: &ApiRequest<'_>) -> Response<Body> {
     let audience = access::audience(api, request).await;
     let view = api.registry.view();
-    let unmet_dependencies = dependency_problems(view.functions(), &*api.orchestrator);
 
-    let statuses: Vec<FunctionStatus> = view
+    // The dependencies of a namespace are examined only for the callers that see it.
+    let mut statuses = Vec::new();
+    for functions in view
         .functions()
-        .iter()
-        .filter(|function| audience.lists(function))
-        .map(|function| visible_status(&audience, function, &unmet_dependencies))
-        .collect();
+        .chunk_by(|one, other| one.id.namespace == other.id.namespace)
+    {
+        let unmet_dependencies =
+            LazyCell::new(|| dependency_problems(functions, &*api.orchestrator));
+        for function in functions.iter().filter(|function| audience.lists(function)) {
+            statuses.push(visible_status(&audience, function, &unmet_dependencies));
+        }
+    }
     json(&statuses)
 }
 
@@ -41,12 +48,29 @@ pub(super) async fn one(
         .filter(|function| audience.sees(function))
         .ok_or(Rejection::NotFound)?;
 
-    let unmet_dependencies = dependency_problems(view.functions(), &*api.orchestrator);
+    let neighbours = view.functions_in(&function.id.namespace);
+    let unmet_dependencies = dependency_problems(neighbours, &*api.orchestrator);
     Ok(json(&visible_status(
         &audience,
         function,
         &unmet_dependencies,
     )))
+}
+
+/// Fails with the cause and the remedy if `name` is unknown because its namespace is not evaluable.
+/// A plain name may be that of a namespace's group.
+pub(super) fn check_evaluable(api: &Api, name: &str) -> Result<(), Rejection> {
+    let view = api.registry.view();
+    let namespace = name.rsplit('.').next().unwrap_or(name);
+
+    match view.listing().excess(namespace) {
+        Some(excess)
+            if view.function_or_member(name).is_none() && view.find_group(name).is_none() =>
+        {
+            Err(Rejection::NotEvaluable(excess))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Answers a caller that is already authorized.

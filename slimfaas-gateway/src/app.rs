@@ -521,7 +521,7 @@ impl ApiWorkers {
         tasks.spawn("logs", self.logs.run(signals.traffic.named("logs")));
 
         let end = signals.traffic.named("commands");
-        tasks.spawn("commands", self.api.serve_commands(end));
+        tasks.spawn("wishes", self.api.serve_wishes(end));
 
         if let Some(jobs) = self.jobs {
             tasks.spawn("jobs", jobs.run(signals.control.named("jobs")));

@@ -833,7 +833,7 @@ fn permissions_are_exactly_these() -> Result<()> {
         json!({"apiGroups": ["apps"], "resources": ["deployments", "statefulsets"], "verbs": ["list", "watch"]}),
         json!({"apiGroups": ["apps"], "resources": ["deployments/scale", "statefulsets/scale"], "verbs": ["patch"]}),
         json!({
-            "apiGroups": [""], "resources": ["configmaps"], "resourceNames": ["slimfaas-sleep"],
+            "apiGroups": [""], "resources": ["configmaps"], "resourceNames": ["slimfaas-sleep", "slimfaas-wishes", "slimfaas-status"],
             "verbs": ["get", "list", "watch", "create", "patch", "delete"],
         }),
         json!({"apiGroups": ["apps"], "resources": ["replicasets"], "verbs": ["list"]}),

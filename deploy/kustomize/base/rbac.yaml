@@ -20,10 +20,10 @@ rules:
   - apiGroups: [apps]
     resources: [deployments/scale, statefulsets/scale]
     verbs: [patch]
-  # The records of sleep. It is created by server-side apply, for which the name also restricts `create`.
+  # The records of sleep, the wishes of users, and the status. Each is created by server-side apply, for which the name also restricts `create`.
   - apiGroups: [""]
     resources: [configmaps]
-    resourceNames: [slimfaas-sleep]
+    resourceNames: [slimfaas-sleep, slimfaas-wishes, slimfaas-status]
     verbs: [get, list, watch, create, patch, delete]
   # After a broken release during sleep, the last working version is started.
   - apiGroups: [apps]

@@ -154,7 +154,14 @@ fn uninstalling_restores_the_replicas(fixture: &Fixture) -> Result<()> {
     })?;
 
     let web = fixture.get("deployment", "web")?;
-    let records = fixture.kubectl(&["get", "configmap/slimfaas-sleep", "--ignore-not-found"])?;
+    let records = fixture.kubectl(&[
+        "get",
+        "configmaps",
+        "slimfaas-sleep",
+        "slimfaas-wishes",
+        "slimfaas-status",
+        "--ignore-not-found",
+    ])?;
     ensure!(web["spec"]["replicas"] == 2, "{web}");
     ensure!(records.is_empty(), "{records}");
     Ok(())

@@ -41,6 +41,8 @@ metadata:
     argocd.argoproj.io/hook: Sync
     argocd.argoproj.io/sync-wave: "-1"
     {{- end }}
+    # The log names the namespaces that were not restored.
+    helm.sh/hook-output-log-policy: hook-succeeded,hook-failed
     # A failed Job stays, for its log.
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 spec:

@@ -5,7 +5,7 @@
 //! `openapi::gateway`.
 //!
 //! `token` authenticates operators, `access` and `audience` authorize requests, and `dashboard`
-//! guards the dashboard's port. Handlers share `state`, `blocking` and `message`. `commands` serves
+//! guards the dashboard's port. Handlers share `state`, `blocking` and `message`. `wishes` serves
 //! `why`, `wake` and `sleep` to users who have no token.
 
 mod access;
@@ -14,7 +14,6 @@ mod assets;
 mod audience;
 mod blocking;
 mod calls;
-mod commands;
 pub(crate) mod dashboard;
 mod dead_letters;
 mod debug;
@@ -34,6 +33,7 @@ mod store;
 pub(crate) mod stream;
 pub(crate) mod token;
 mod wake;
+mod wishes;
 
 pub use self::blocking::ApiThreads;
 pub use self::state::{Api, DeadLetterRetention, job_log_readers};

@@ -17,7 +17,7 @@ mod sleep_time;
 pub(crate) mod views;
 mod worker;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -59,6 +59,8 @@ struct Records {
     is_leader: bool,
     /// Name of the scaling leader's Lease, while no gateway holds it.
     expired_lease: Option<String>,
+    /// The namespaces with a new decision, diagnosis or event.
+    changed_namespaces: BTreeSet<Arc<str>>,
 }
 
 impl History {
@@ -112,9 +114,9 @@ impl History {
         details: Option<String>,
     ) {
         let at = clock::unix_millis();
-        self.records
-            .lock()
-            .change(id, |record| record.add(at, kind, text, details));
+        let mut records = self.records.lock();
+        records.changed_namespaces.insert(Arc::clone(&id.namespace));
+        records.change(id, |record| record.add(at, kind, text, details));
     }
 
     /// Records the scaler's decisions and the observed state of their functions.
@@ -128,6 +130,9 @@ impl History {
         let mut records = self.records.lock();
         records.is_leader = is_leader;
         for (function, decision) in decisions {
+            records
+                .changed_namespaces
+                .insert(Arc::clone(&function.id.namespace));
             records.change(&function.id, |record| {
                 record.observe(function, decision, pass);
                 record.publish_failure(function, pass.unix_ms);
@@ -142,6 +147,10 @@ impl History {
             ScaleError::Unsupported => records.is_scaling_unsupported = true,
             error => records.change(id, |record| record.refused(error)),
         }
+    }
+
+    pub(crate) fn take_changed_namespaces(&self) -> BTreeSet<Arc<str>> {
+        std::mem::take(&mut self.records.lock().changed_namespaces)
     }
 
     /// Returns the total size of all entries and steps, in bytes.

@@ -49,6 +49,24 @@ pub struct GroupOverview {
     pub woken_by: Option<MemberRequest>,
 }
 
+/// The fields of a [`GroupOverview`] that the status of a namespace has.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct GroupSummary {
+    /// Value of `SlimFaas/Group`.
+    pub name: String,
+    /// The state of the group as a whole.
+    pub phase: GroupPhase,
+    /// The phase as the state of a function, or `Attention` if a member is failing.
+    pub state: FunctionState,
+    /// The reason for the phase, without ages or callers.
+    pub reason: String,
+    /// The members, sorted by name.
+    pub members: Vec<MemberOverview>,
+    /// See [`GroupOverview::advice`].
+    pub advice: Vec<String>,
+}
+
 /// A request to a member.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
@@ -128,7 +146,7 @@ pub struct GroupMembership {
 }
 
 /// The response of `POST /sleep-function/{name}` and `POST /sleep-group/{name}`.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 pub struct SleepAccepted {
     /// The gateways that have not confirmed the request. If the scaling leader is among them, the

@@ -17,7 +17,6 @@
 //! | [`events`] | `/publish-event/…`, `/events` |
 //! | [`store`] | `/store/status` |
 //! | [`debug`] | `/debug/…` |
-//! | [`command`] | none: `why`, `wake` and `sleep` through a namespace |
 //! | [`error`] | the errors of all routes |
 //!
 //! A few containers are generic over their items. The defaults are the API; a client can substitute
@@ -25,7 +24,6 @@
 #![deny(missing_docs)]
 
 pub mod calls;
-pub mod command;
 pub mod dead_letters;
 pub mod debug;
 pub mod error;

@@ -22,7 +22,6 @@ use slimfaas_kubernetes::GatewaySecret;
 use slimfaas_platform::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
-use crate::mailbox::Mailbox;
 use crate::manifests;
 use crate::manifests::{DataReference, Permission};
 
@@ -137,23 +136,10 @@ impl RemoteCluster {
         self.client.clone()
     }
 
-    fn namespace(&self) -> &str {
+    pub(crate) fn namespace(&self) -> &str {
         self.namespace
             .as_deref()
             .unwrap_or(self.client.default_namespace())
-    }
-
-    /// Opens the mailbox of the namespace in `subject`, which may be `NAME.NAMESPACE`, or else that
-    /// of the selected one. Returns `None` if neither exists or admits the user.
-    pub(crate) async fn mailbox(&self, subject: &str) -> Result<Option<Mailbox>, RemoteError> {
-        let named = subject.rsplit_once('.').map(|(_, namespace)| namespace);
-        for namespace in named.into_iter().chain([self.namespace()]) {
-            let opened = Mailbox::open(self.client.clone(), namespace).await;
-            if let Some(mailbox) = opened.map_err(|error| RemoteError::Api(error.message()))? {
-                return Ok(Some(mailbox));
-            }
-        }
-        Ok(None)
     }
 
     /// Finds a running gateway, preferably a ready one: in the selected namespace, or else in the

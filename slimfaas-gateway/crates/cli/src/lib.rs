@@ -5,8 +5,8 @@
 //! gateway with `connection` and `project`, parse its responses with `received`, and print with
 //! `output`, `why` and `exit`. Commands that run a gateway leave that to the binary's [`Launcher`].
 //!
-//! `cluster` reaches a Kubernetes cluster from outside, and `mailbox` its gateways without the admin
-//! token. `manifests` has the rules of `check`. These modules and their commands need the Cargo
+//! `cluster` reaches a Kubernetes cluster from outside.
+//! `manifests` has the rules of `check`. These modules and their commands need the Cargo
 //! feature `kubernetes`.
 #![deny(missing_docs, clippy::missing_errors_doc)]
 
@@ -21,8 +21,6 @@ mod example;
 mod exit;
 mod launcher;
 mod local;
-#[cfg(feature = "kubernetes")]
-mod mailbox;
 #[cfg(feature = "kubernetes")]
 mod manifests;
 mod output;

@@ -8,18 +8,21 @@ use slimfaas_kubernetes::restore;
 use crate::exit::CliFailure;
 use crate::output::note;
 
-const FAILURE: &str =
-    "workloads may still be asleep; see docs/reference/kubernetes.md#restoring-workloads";
+const FAILURE: &str = "workloads may still be asleep, and the gateways put none to sleep while their \
+    StatefulSet has the annotation slimfaas.io/uninstalling; see \
+    docs/reference/kubernetes.md#restoring-workloads";
 
 pub(super) async fn all() -> Result<(), CliFailure> {
     let Loaded { config, .. } = env::from_process().map_err(CliFailure::invalid_config)?;
 
     let client = client::connect().await.context(FAILURE)?;
-    restore::run(client, &config, note).await.context(FAILURE)?;
-    note(&format!(
-        "Restored all workloads of the gateways in {}.",
-        config.namespace
-    ));
+    let unrestored = restore::run(client, &config, note).await.context(FAILURE)?;
+    if unrestored.is_empty() {
+        note(&format!(
+            "Restored all workloads of the gateways in {}.",
+            config.namespace
+        ));
+    }
     Ok(())
 }
 

@@ -10,7 +10,7 @@
 //!    - [`pod`], with its [`pod_spec`], its [`mesh`], and the [`failure`] of its start;
 //!    - [`services`], [`ingress`], [`destination_rule`] and [`network_policy`];
 //!    - [`installation`], for the ServiceAccounts of gateways;
-//!    - [`mailbox`], for the commands of users who cannot reach the gateways.
+//!    - [`wishes`], for users who cannot reach the gateways.
 //!
 //! [`object`] identifies objects and their owners. [`fixtures`] has objects for tests.
 #![deny(missing_docs, clippy::missing_errors_doc)]
@@ -27,7 +27,6 @@ pub mod fixtures;
 pub mod ingress;
 pub mod installation;
 pub mod kinds;
-pub mod mailbox;
 pub mod mesh;
 pub mod namespaces;
 pub mod network_policy;
@@ -37,4 +36,5 @@ pub mod pod_spec;
 pub mod rbac;
 pub mod services;
 pub mod watches;
+pub mod wishes;
 pub mod workload;

@@ -15,6 +15,7 @@
 //! - `meshes`: which workloads are in a service mesh;
 //! - `failures`: why a start fails;
 //! - `records`: whether a workload sleeps or is being rolled out.
+//! - `wishes`: whether a person holds it awake.
 //!
 //! The joins keep no state, and take only the parts that they need:
 //!
@@ -55,6 +56,7 @@ mod services;
 mod thaws;
 pub(crate) mod tracked_pod;
 mod unmanaged;
+mod wishes;
 mod work;
 mod workloads;
 
@@ -76,6 +78,7 @@ use slimfaas_kube_objects::services::ServiceFacts;
 use slimfaas_kube_objects::workload::Workload;
 use slimfaas_kube_objects::workload::claims::SharedClaim;
 use slimfaas_kube_objects::workload::record::NamespaceRecords;
+use slimfaas_kube_objects::workload::uninstall::UninstallMarker;
 use slimfaas_model::access::caller::Caller;
 use slimfaas_model::failure::StartFailure;
 use slimfaas_model::function::FunctionId;
@@ -107,6 +110,7 @@ use self::remedies::WakeRemedy;
 use self::replicas::FunctionReplicas;
 use self::reports::ReportSources;
 use self::services::{ServiceIndex, ServiceVersions};
+use self::wishes::WishIndex;
 use self::workloads::{ParsedFunction, TrackedWorkload, WorkloadChange, WorkloadIndex};
 use crate::readiness::ProbeResult;
 
@@ -129,6 +133,7 @@ pub(crate) struct Index {
     pub(crate) failures: FailureHistory,
     pub(crate) claims: SharedClaims,
     pub(crate) records: RecordIndex,
+    pub(crate) wishes: WishIndex,
     pub(crate) findings: ReconcilerFindings,
     /// A change of a namespace or a Service leaves the parsing of its workloads to
     /// [`Self::parse_next`]. This is unset offline, where nothing waits for the thread.
@@ -189,6 +194,7 @@ impl Index {
             failures: FailureHistory::default(),
             claims: SharedClaims::default(),
             records: RecordIndex::default(),
+            wishes: WishIndex::default(),
             findings: ReconcilerFindings::default(),
             defers_parsing: false,
             outdated: BTreeSet::new(),
@@ -631,6 +637,7 @@ impl Index {
             claims: &self.claims,
             operators: &self.operators,
             findings: &self.findings,
+            wishes: &self.wishes,
             gateways: &self.gateways,
         };
         sources.report(id)
@@ -792,6 +799,10 @@ impl Index {
     /// Returns whether the gateways are leaving a namespace, and must put nothing to sleep there.
     pub(crate) fn is_uninstalling(&self, namespace: &str) -> bool {
         self.gateways.is_uninstalling(&self.workloads, namespace)
+    }
+
+    pub(crate) fn uninstall_marker(&self) -> Option<&UninstallMarker> {
+        self.gateways.uninstall_marker(&self.workloads)
     }
 }
 

@@ -16,6 +16,7 @@
 //!    - `services` lets Services wake functions;
 //!    - `freezing` releases the resource requests of frozen pods;
 //!    - `sleep` keeps sleep reversible, by the records in the `record_store`.
+//! 6. `status` grants the wishes of each namespace, and writes its status.
 //!
 //! `state` holds what these tasks share, and `gateways` elects their leader. [`offline`] and
 //! [`restore`] serve the command line.
@@ -38,6 +39,7 @@ mod rollout_rules;
 mod services;
 mod sleep;
 mod state;
+mod status;
 mod turns;
 mod uninstall_marker;
 mod worker;

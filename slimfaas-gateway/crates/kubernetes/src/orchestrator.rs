@@ -1,11 +1,8 @@
 //! Implements the traits by which the gateway scales functions and identifies callers.
 //!
 //! `scale` changes replicas, and `victims` chooses the pods that a scale-down removes. `job_runner`
-//! creates the Jobs of runs, and `logs` streams the logs of pods. `holds` stores the holds of
-//! `slimfaas wake`, and `commands` serves users who cannot reach the gateways.
+//! creates the Jobs of runs, and `logs` streams the logs of pods.
 
-mod commands;
-mod holds;
 mod job_runner;
 mod logs;
 mod scale;
@@ -26,7 +23,7 @@ use slimfaas_model::net::client::Tenant;
 use slimfaas_model::spec::Dependency;
 use slimfaas_orchestrator::logs::{LogError, LogStream, ReplicaLog};
 use slimfaas_orchestrator::{
-    CommandHandler, Orchestrator, OrchestratorFuture, RemovalOrder, ScaleError, Scaling,
+    Orchestrator, OrchestratorFuture, RemovalOrder, ScaleError, Scaling, WishHandler,
 };
 use slimfaas_platform::clock;
 use slimfaas_platform::clock::Tick;
@@ -36,6 +33,7 @@ use slimfaas_registry::{CallerIndex, IdentityIndex, PeerPod, PolicyQuery, Policy
 
 use crate::index::gateways::ThisGateway;
 use crate::state::KubeOrchestrator;
+use crate::status;
 
 impl Orchestrator for KubeOrchestrator {
     fn scale<'a>(&'a self, scaling: &'a Scaling) -> OrchestratorFuture<'a, Result<(), ScaleError>> {
@@ -47,14 +45,18 @@ impl Orchestrator for KubeOrchestrator {
         members: &'a [Arc<Function>],
         until: Option<i64>,
     ) -> OrchestratorFuture<'a, Result<(), ScaleError>> {
-        Box::pin(self.record_hold(members, until))
+        Box::pin(async move {
+            let member = members.first().ok_or(ScaleError::FunctionRemoved)?;
+            let result = self.request(status::store_hold(self, member, until)).await;
+            result.map_err(|error| ScaleError::Refused(error.message()))
+        })
     }
 
-    fn serve_commands<'a>(
+    fn serve_wishes<'a>(
         &'a self,
-        handler: &'a dyn CommandHandler,
+        handler: &'a dyn WishHandler,
     ) -> OrchestratorFuture<'a, Infallible> {
-        Box::pin(self.serve_mailboxes(handler))
+        Box::pin(status::run(self, handler))
     }
 
     fn removal_order(&self, function: &Function, scaling: &Scaling) -> Option<RemovalOrder> {
@@ -135,10 +137,10 @@ impl Orchestrator for KubeOrchestrator {
                 );
         }
 
-        instruments.observe(Arc::clone(&self.commands_run)).total(
-            "slimfaas_mailbox_commands_total",
-            "Commands that users without the admin token have sent through their namespace.",
-            |commands| commands.load(Ordering::Relaxed),
+        instruments.observe(Arc::clone(&self.status_writes)).total(
+            "slimfaas_namespace_status_writes_total",
+            "Attempts to create, update or remove the status and the wishes of a namespace.",
+            |writes| writes.load(Ordering::Relaxed),
         );
 
         instruments

@@ -149,8 +149,21 @@ impl SleepObject {
             template,
             sleep: Some(sleep),
             former: self.value.clone(),
-            held_until: self.record.as_ref().and_then(|record| record.held_until),
         }
+    }
+
+    /// Returns whether the object was at zero before the recorded stop, which would have raised its
+    /// generation. That proves nothing for a successor, or where an annotation may stop the object.
+    fn was_never_stopped(&self, sleep: SleepRecord) -> bool {
+        let is_original = self
+            .record
+            .as_ref()
+            .is_some_and(|record| *record.uid == *self.uid);
+        let stops_by_spec = !matches!(self.kind.stop_method(), StopMethod::Operator(_));
+        let is_unchanged = self
+            .generation
+            .is_some_and(|present| sleep.generation.is_none_or(|recorded| present <= recorded));
+        self.replicas == 0 && is_original && stops_by_spec && is_unchanged
     }
 
     /// Decides the next step in giving the object back to its owner. The record is removed last, so
@@ -162,9 +175,8 @@ impl SleepObject {
         }
 
         match self.recorded_sleep() {
-            Some(sleep) if self.replicas <= sleep.to && sleep.to < sleep.from => {
-                Some(RecordAction::Restore(sleep.from))
-            }
+            Some(sleep) if self.was_never_stopped(sleep) => Some(RecordAction::Remove),
+            Some(sleep) if self.replicas <= sleep.to => Some(RecordAction::Restore(sleep.from)),
             Some(_) if echo == Echo::Possible => None,
             _ => Some(RecordAction::Remove),
         }
@@ -261,7 +273,6 @@ pub(crate) fn decide_update(
         template: None,
         sleep: None,
         former: None,
-        held_until: None,
     });
 
     if let Some(sleep) = current_sleep(workload, spec) {
@@ -426,6 +437,25 @@ mod tests {
         let object = SleepObject::of_workload(&with_record("v1", 1, record));
         let action = object.decide_restore(GATEWAY, Echo::RuledOut);
         assert_eq!(action, Some(RecordAction::Restore(3)));
+    }
+
+    #[test]
+    fn a_record_does_not_start_what_it_cannot_have_stopped() {
+        for (uid, recorded, expected) in [
+            ("u", Some(4), RecordAction::Restore(3)),
+            ("u", Some(5), RecordAction::Remove),
+            ("u", None, RecordAction::Remove),
+            ("successor", Some(9), RecordAction::Restore(3)),
+        ] {
+            let mut running = deployment("v1", 3);
+            running.generation = recorded;
+            let mut object = SleepObject::of_workload(&with_record("v1", 0, stop(&running, 0)));
+            object.uid = uid.into();
+            object.generation = Some(5);
+
+            let action = object.decide_restore(GATEWAY, Echo::RuledOut);
+            assert_eq!(action, Some(expected), "{uid} {recorded:?}");
+        }
     }
 
     #[test]

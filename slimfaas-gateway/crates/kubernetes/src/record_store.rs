@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Client;
 use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
 use parking_lot::Mutex;
-use serde_json::json;
+use serde_json::{Value, json};
 use slimfaas_kube_objects::api::Api;
 use slimfaas_kube_objects::client::{CONFLICT, RequestError, UNPROCESSABLE};
 use slimfaas_kube_objects::object::{FIELD_MANAGER, NAME_MAX};
@@ -21,7 +21,7 @@ use tokio::sync::oneshot;
 use crate::index::gateways::is_marked_for;
 use crate::uninstall_marker;
 
-/// Repetitions of a write after a conflict. Each command in the mailbox changes the ConfigMap too.
+/// Repetitions of a write after a conflict.
 const CONFLICT_RETRIES: usize = 3;
 
 /// Replaces one record, if it is still the expected one. `None` stands for no record.
@@ -154,8 +154,7 @@ async fn write(
     let object = match (api.get_opt(RECORDS).await?, added) {
         (Some(object), _) => object,
         (None, Some(record)) => {
-            confirm_not_restored(client, &record.gateway, namespace).await?;
-            create(&api).await?
+            create(client, &record.gateway, namespace, RECORDS, Value::Null).await?
         }
         (None, None) => return Ok(BTreeMap::new()),
     };
@@ -176,7 +175,8 @@ async fn write(
     }
 
     // A finalizer would keep the deleted ConfigMap, and its records with it.
-    if data.is_empty() && object.metadata.finalizers.unwrap_or_default().is_empty() {
+    let has_records = data.keys().any(|key| record_in(&data, key).is_some());
+    if !has_records && object.metadata.finalizers.unwrap_or_default().is_empty() {
         let params = DeleteParams::default().preconditions(Preconditions {
             uid: object.metadata.uid,
             resource_version,
@@ -190,31 +190,39 @@ async fn write(
     Ok(data)
 }
 
-/// A restore ends when the ConfigMap is gone. A gateway whose watch has yet to show the marker must
-/// not create it again, or nothing would undo its next stop.
-async fn confirm_not_restored(
+/// Creates one of the ConfigMaps of the gateways in the namespace `gateway`. It uses server-side
+/// apply, for which RBAC can restrict `create` to a name.
+pub(crate) async fn create(
     client: &Client,
     gateway: &str,
     namespace: &str,
-) -> Result<(), RequestError> {
+    name: &str,
+    data: Value,
+) -> Result<ConfigMap, RequestError> {
+    // A restore ends when the ConfigMaps are gone. A gateway whose watch has yet to show the marker
+    // must not create them again, or nothing would undo its next stop.
     let gateways = uninstall_marker::read_gateways(client, gateway).await?;
-    match gateways.and_then(Workload::of_stateful_set) {
-        Some(gateways) if is_marked_for(&gateways, namespace) => Err(RequestError::Outdated),
-        _ => Ok(()),
+    if let Some(gateways) = gateways.and_then(Workload::of_stateful_set)
+        && is_marked_for(&gateways, namespace)
+    {
+        return Err(RequestError::Outdated);
     }
-}
 
-/// Creates the ConfigMap by server-side apply, for which RBAC can restrict `create` to one name.
-async fn create(api: &Api<ConfigMap>) -> kube::Result<ConfigMap> {
-    let labels = json!({"app.kubernetes.io/managed-by": FIELD_MANAGER});
-    let object = Patch::Apply(json!({
+    let mut object = json!({
         "apiVersion": "v1",
         "kind": "ConfigMap",
-        "metadata": {"name": RECORDS, "labels": labels},
-    }));
+        "metadata": {"name": name, "labels": {"app.kubernetes.io/managed-by": FIELD_MANAGER}},
+    });
+    if !data.is_null() {
+        object["data"] = data;
+    }
 
+    let api = Api::<ConfigMap>::namespaced(client.clone(), namespace);
     let params = PatchParams::apply(FIELD_MANAGER);
-    api.patch(RECORDS, &params, &object).await?.decode()
+    Ok(api
+        .patch(name, &params, &Patch::Apply(object))
+        .await?
+        .decode()?)
 }
 
 /// Reads a record from the API server.
@@ -229,5 +237,5 @@ pub(crate) async fn read(
 }
 
 fn record_in(data: &BTreeMap<String, String>, key: &str) -> Option<ObjectRecord> {
-    ObjectRecord::parse(data.get(key)?)
+    ObjectRecord::parse(key, data.get(key)?)
 }

@@ -25,7 +25,7 @@ use slimfaas_model::plan::{AgentSupport, ServiceSupport};
 use slimfaas_platform::clock::Instant;
 use slimfaas_registry::Registry;
 use slimfaas_registry::listing::Listing;
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 
 use self::switch_inbox::SwitchInbox;
 use crate::consent::NamespaceConsent;
@@ -101,10 +101,8 @@ pub struct KubeOrchestrator {
     pub(crate) jobs: KubeJobs,
     pub(crate) switches: SwitchInbox,
     pub(crate) records: Arc<RecordStore>,
-    /// Notified when a watch shows a command in the mailbox of a namespace.
-    pub(crate) command_seen: Notify,
-    /// Number of such commands that this gateway has run.
-    pub(crate) commands_run: Arc<AtomicU64>,
+    /// Number of writes by the `status` reconciler.
+    pub(crate) status_writes: Arc<AtomicU64>,
     pub(crate) intake: Arc<FactIntake>,
     /// Plans are resolved under the read lock, so that no connection waits for one.
     index: RwLock<Index>,
@@ -164,8 +162,7 @@ impl KubeOrchestrator {
             event_sender,
             switches: SwitchInbox::default(),
             records: Arc::default(),
-            command_seen: Notify::new(),
-            commands_run: Arc::default(),
+            status_writes: Arc::default(),
             intake,
             index: RwLock::new(index),
             gateway_workload: OnceLock::new(),

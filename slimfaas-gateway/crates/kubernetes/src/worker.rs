@@ -19,10 +19,12 @@ use slimfaas_kube_objects::namespaces::WatchScope;
 use slimfaas_kube_objects::object::Uid;
 use slimfaas_kube_objects::watches::WatchNotice;
 use slimfaas_kube_objects::watches::backoff::is_unknown_kind;
+use slimfaas_kube_objects::workload::uninstall::UninstallMarker;
 use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::net::peer::RecordedStore;
 use slimfaas_model::plan::{Conflict, FunctionPlan, Mesh};
 use slimfaas_model::problem::Problem;
+use slimfaas_model::scaling::workload::RESTORE_NOTICE;
 use slimfaas_orchestrator::pacer::NamespacePacer;
 use slimfaas_platform::clock::Instant;
 use slimfaas_platform::readiness::ReadinessBlocker;
@@ -62,6 +64,8 @@ struct KubeWorker {
     blocker: Option<ReadinessBlocker>,
     /// The mesh whose sidecar runs in this gateway's pod, which forbids the start.
     own_sidecar: Option<Mesh>,
+    /// The marker of a restore that the registry shows.
+    uninstall_marker: Option<UninstallMarker>,
     unpublished: Unpublished,
     /// The changed functions that await the turn of their namespace.
     turns: TurnQueue,
@@ -233,7 +237,7 @@ impl KubeOrchestrator {
     }
 
     /// Logs the failure of a watch, and returns whether a permission is missing.
-    fn report_watch_failure(&self, kind: &str, error: &watcher::Error) -> bool {
+    pub(crate) fn report_watch_failure(&self, kind: &str, error: &watcher::Error) -> bool {
         let is_denied = self.permissions.report_if_watch_denied(error);
         if !is_denied {
             tracing::warn!(kind, error = %format_args!("{error:#}"), "a watch failed; will retry");
@@ -264,6 +268,7 @@ impl KubeWorker {
             namespaces: BTreeMap::new(),
             blocker: Some(readiness_blocker),
             own_sidecar: None,
+            uninstall_marker: None,
             unpublished: Unpublished::default(),
             tasks: JoinSet::new(),
             announced: BTreeMap::new(),
@@ -393,6 +398,7 @@ impl KubeWorker {
             let affected = self.kube.index_mut().update_gateway_mesh();
             self.unpublished.functions.extend(affected);
         }
+        self.follow_uninstall_marker();
         self.publish_functions().await;
 
         // The readiness blocker is still held only in the first batch that is published.
@@ -412,6 +418,22 @@ impl KubeWorker {
             self.kube
                 .dependency_generation
                 .send_modify(|generation| *generation += 1);
+        }
+    }
+
+    fn follow_uninstall_marker(&mut self) {
+        let index = self.kube.index();
+        let marker = index.uninstall_marker();
+        if marker == self.uninstall_marker.as_ref() {
+            return;
+        }
+
+        if marker.is_some() {
+            tracing::warn!("{RESTORE_NOTICE}");
+        }
+        self.uninstall_marker = marker.cloned();
+        for function in self.kube.registry.view().iter() {
+            self.unpublished.functions.insert(function.id.clone());
         }
     }
 
@@ -465,10 +487,11 @@ impl KubeWorker {
                 self.unpublished.add(affected);
             }
             Change::Records(records) => {
-                if records.has_commands {
-                    self.kube.command_seen.notify_one();
-                }
                 let affected = self.kube.index_mut().put_records(*records);
+                self.unpublished.functions.extend(affected);
+            }
+            Change::Wishes(wishes) => {
+                let affected = self.kube.index_mut().put_wishes(*wishes);
                 self.unpublished.functions.extend(affected);
             }
             Change::Claim(claim) => {
@@ -585,6 +608,10 @@ impl KubeWorker {
                 let affected = kube.index_mut().remove_records(uid);
                 unpublished.functions.extend(affected);
             }
+            WatchedKind::Wishes => {
+                let affected = kube.index_mut().remove_wishes(uid);
+                unpublished.functions.extend(affected);
+            }
             WatchedKind::Claims => {
                 let affected = kube.index_mut().remove_claim(uid);
                 unpublished.functions.extend(affected);
@@ -637,7 +664,10 @@ impl KubeWorker {
             WatchedKind::Autoscalers | WatchedKind::Budgets | WatchedKind::Claims => {
                 return self.stop_awaiting(scope, kind);
             }
-            WatchedKind::Ingresses | WatchedKind::DestinationRules | WatchedKind::Records
+            WatchedKind::Ingresses
+            | WatchedKind::DestinationRules
+            | WatchedKind::Records
+            | WatchedKind::Wishes
                 if is_denied =>
             {
                 return self.stop_awaiting(scope, kind);

@@ -1,7 +1,7 @@
 //! The inputs and results of scaling decisions.
 //!
-//! A [`schedule`], a [`trigger`] or an external [`autoscaler`] asks for replicas. [`workload`],
-//! [`group`], [`operator`] and [`freeze`] describe how they go to sleep.
+//! A [`schedule`], a [`wish`], a [`trigger`] or an external [`autoscaler`] asks for replicas.
+//! [`workload`], [`group`], [`operator`] and [`freeze`] describe how they go to sleep.
 
 pub mod autoscaler;
 pub mod freeze;
@@ -9,4 +9,5 @@ pub mod group;
 pub mod operator;
 pub mod schedule;
 pub mod trigger;
+pub mod wish;
 pub mod workload;

@@ -10,5 +10,5 @@ mod scaling;
 pub mod seen_runs;
 
 pub use scaling::{
-    CommandHandler, Orchestrator, OrchestratorFuture, RemovalOrder, ScaleError, Scaling,
+    Orchestrator, OrchestratorFuture, RemovalOrder, ScaleError, Scaling, WishHandler,
 };

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use slimfaas_model::failure::StartFailure;
 use slimfaas_model::function::FunctionId;
+use slimfaas_model::scaling::wish::WishVerb;
 use slimfaas_platform::metrics::Instruments;
 use slimfaas_registry::view::Function;
 
@@ -15,10 +16,20 @@ use crate::logs::{LogError, LogStream, ReplicaLog};
 /// A boxed future of an [`Orchestrator`]'s method; none of them is on a request's path.
 pub type OrchestratorFuture<'a, T> = BoxFuture<'a, T>;
 
-/// Runs the commands that the users of a namespace send through the orchestrator.
-pub trait CommandHandler: Sync {
-    /// Returns the reply to `command`, whose sender is authorized for `namespace` and no other.
-    fn answer<'a>(&'a self, namespace: &'a str, command: &'a str) -> BoxFuture<'a, String>;
+/// Serves users through the orchestrator. `members` are those of a group, or a single function.
+pub trait WishHandler: Sync {
+    /// Acts on a wish that is stored, or returns the reason for its rejection.
+    fn grant<'a>(
+        &'a self,
+        members: &'a [Arc<Function>],
+        verb: WishVerb,
+    ) -> BoxFuture<'a, Result<(), String>>;
+
+    /// Describes a state, in a text that neither time nor traffic changes. `None` if it is unknown.
+    fn summarize(&self, members: &[Arc<Function>]) -> Option<String>;
+
+    /// Returns the namespaces whose summaries may have changed since the last call.
+    fn take_changed_namespaces(&self) -> BTreeSet<Arc<str>>;
 }
 
 /// A source of functions that can also scale them.
@@ -27,7 +38,7 @@ pub trait Orchestrator: Send + Sync + 'static {
     /// registry shows it, not once they run.
     fn scale<'a>(&'a self, scaling: &'a Scaling) -> OrchestratorFuture<'a, Result<(), ScaleError>>;
 
-    /// Stores the end of a hold on `members` of one namespace, in Unix seconds, so that it outlasts
+    /// Stores the end of a hold on a function or a group, in Unix seconds, so that it outlasts
     /// the gateways. `None` ends the hold. The registry shows the result a moment later.
     fn set_hold<'a>(
         &'a self,
@@ -37,10 +48,10 @@ pub trait Orchestrator: Send + Sync + 'static {
         Box::pin(std::future::ready(Err(ScaleError::Unsupported)))
     }
 
-    /// Passes the commands of users who cannot reach the gateways to `handler`, until it is dropped.
-    fn serve_commands<'a>(
+    /// Passes the wishes of users to `handler`, and publishes its summaries, until it is dropped.
+    fn serve_wishes<'a>(
         &'a self,
-        _handler: &'a dyn CommandHandler,
+        _handler: &'a dyn WishHandler,
     ) -> OrchestratorFuture<'a, Infallible> {
         Box::pin(std::future::pending())
     }

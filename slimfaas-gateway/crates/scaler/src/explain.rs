@@ -4,6 +4,8 @@
 //! than none. Times are ages, since the reader may live in another time zone. They are rounded, so
 //! that a text changes at most every ten seconds.
 
+mod summary;
+
 use std::time::Duration;
 
 use slimfaas_config::plural::counted;
@@ -16,6 +18,7 @@ use slimfaas_model::spec::{FunctionSpec, Pause};
 pub use slimfaas_model::status::FunctionState;
 use slimfaas_model::time::duration::millis;
 
+pub use self::summary::summarize;
 use crate::decide::{Decision, Reason, ReplicaConflict};
 use crate::demand::{DemandReason, DemandSummary};
 use crate::depends::BlockerKind;

@@ -8,6 +8,7 @@ use chrono::{DateTime, Utc};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::plan::ScaleToZero;
 use slimfaas_model::scaling::schedule::{CalendarState, WakeMode};
+use slimfaas_model::scaling::wish::is_hold_in_force;
 use slimfaas_model::scaling::workload::Rollout;
 use slimfaas_model::spec::Dependency;
 use slimfaas_orchestrator::Orchestrator;
@@ -464,10 +465,10 @@ impl CachedSchedule {
     }
 }
 
-/// Returns the function's hold, unless it has expired.
+/// Returns the function's hold, unless it has expired or is too long.
 fn present_hold(function: &Function, now: DateTime<Utc>) -> Option<CalendarState> {
     let until = DateTime::from_timestamp(function.workload.held_until?, 0)?;
-    if until <= now {
+    if !is_hold_in_force(until, now) {
         return None;
     }
     Some(CalendarState {

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use serde_json::Value;
 use slimfaas_api_server_model::{ApiServerModel, ModelError, ModelRequest, ObjectKey, RequestVerb};
+use slimfaas_kube_objects::wishes::STATUS;
 
 use self::kubelet::{Kubelet, is_ready};
 use crate::application::{Component, NAMESPACE};
@@ -107,7 +108,10 @@ impl SimulatedCluster {
         let response = self.api.execute(request);
         if let ClusterClient::Gateway { sent_at } = client {
             self.written_resources.insert(key.resource.clone());
-            self.last_gateway_write = time.now;
+            // The oracle must excuse nothing because of a status.
+            if key.name != STATUS {
+                self.last_gateway_write = time.now;
+            }
 
             let after = self.api.get(key).unwrap_or_default();
             if let Some(component) = workload_of(key)

@@ -1,7 +1,9 @@
 //! The production code: gateways without their data path, and the uninstaller.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use kube::Client;
 use serde_json::json;
 use slimfaas_api_server_model::{ApiServerModel, ObjectKey};
@@ -9,7 +11,8 @@ use slimfaas_config::{Config, env};
 use slimfaas_kube_objects::client::ApiClients;
 use slimfaas_kubernetes::{KubeOptions, KubeOrchestrator, restore};
 use slimfaas_model::function::FunctionId;
-use slimfaas_orchestrator::Orchestrator;
+use slimfaas_model::scaling::wish::WishVerb;
+use slimfaas_orchestrator::{Orchestrator, WishHandler};
 use slimfaas_platform::drain;
 use slimfaas_platform::readiness::Readiness;
 use slimfaas_registry::Registry;
@@ -59,6 +62,8 @@ impl GatewayProcess {
         let mut tasks = JoinSet::new();
         tasks.spawn(Arc::clone(&kube).run(readiness.block("cluster"), end));
         tasks.spawn(scaler.run(Box::pin(std::future::pending())));
+        let orchestrator = Arc::clone(&kube);
+        tasks.spawn(async move { match orchestrator.serve_wishes(&ReplicaSummaries).await {} });
 
         Self {
             registry,
@@ -104,6 +109,28 @@ impl GatewayProcess {
     }
 }
 
+/// Stands in for the admin API. A hold needs no more, since the scaler reads it from the wishes.
+struct ReplicaSummaries;
+
+impl WishHandler for ReplicaSummaries {
+    fn grant<'a>(
+        &'a self,
+        _: &'a [Arc<Function>],
+        _: WishVerb,
+    ) -> BoxFuture<'a, Result<(), String>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
+    fn summarize(&self, members: &[Arc<Function>]) -> Option<String> {
+        let replicas = members.iter().map(|member| member.replicas_requested);
+        Some(replicas.sum::<u32>().to_string())
+    }
+
+    fn take_changed_namespaces(&self) -> BTreeSet<Arc<str>> {
+        BTreeSet::new()
+    }
+}
+
 struct DecisionLog {
     ordinal: usize,
 }
@@ -125,10 +152,13 @@ impl ScaleObserver for DecisionLog {
     }
 }
 
-/// Runs the chart's hook until it succeeds, as its Job and the operator would.
+/// Runs the chart's hook until it reports no problem, as an operator would.
 pub(crate) async fn restore_workloads(config: Arc<Config>, client: Client) {
-    while let Err(error) = Box::pin(restore::run(client.clone(), &config, |_| {})).await {
-        tracing::warn!(%error, "failed to restore the workloads; will retry");
+    loop {
+        match Box::pin(restore::run(client.clone(), &config, |_| {})).await {
+            Ok(unrestored) if unrestored.is_empty() => return,
+            outcome => tracing::warn!(?outcome, "failed to restore the workloads; will retry"),
+        }
     }
 }
 

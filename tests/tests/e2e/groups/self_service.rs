@@ -31,7 +31,7 @@ pub(super) fn a_developer_wakes_a_group_that_is_off(app: &Application<'_>) -> Re
     poll_until_off(app)?;
     ensure_why_says(app, "Off by its schedule")?;
     other_namespaces_are_closed(app)?;
-    invalid_commands_block_nothing(app)?;
+    invalid_wishes_block_nothing(app)?;
 
     as_developer(app, &["wake", app.name, "--for=3h"])?;
     Site::FIRST.wake_whole(app)?;
@@ -47,9 +47,15 @@ pub(super) fn a_hold_outlasts_the_gateways_and_expires(app: &Application<'_>) ->
     let gateway = &app.installation.gateway;
     gateway.kubectl(&["delete", "pod", "slimfaas-0", "slimfaas-1", "--now"])?;
     gateway.wait_ready("slimfaas", GATEWAY_REPLICAS)?;
-    wait("the new gateways know the hold", TIMEOUT, || {
-        ensure_why_says(app, "Held awake").map(Some)
+    // The status is from the new gateways once they have answered a wish.
+    let patch = r#"--patch={"data": {"0": "again"}}"#;
+    app.fixture
+        .kubectl(&["patch", "configmap/slimfaas-wishes", patch])?;
+    wait("a new gateway leads", TIMEOUT, || {
+        let status = app.fixture.get("configmap", "slimfaas-status")?;
+        Ok(status.to_string().contains("again: rejected").then_some(()))
     })?;
+    ensure_why_says(app, "Held awake")?;
     ensure!(
         generation_of_web(app)? == before,
         "web was scaled during the hold"
@@ -75,7 +81,7 @@ fn other_namespaces_are_closed(app: &Application<'_>) -> Result<()> {
         app.installation.slimfaas(&["why", "foreign"]).map(Some)
     })?;
 
-    // Each of these reaches the gateway, through the developer's own namespace.
+    // Each of these falls back to the status of the developer's own namespace.
     let qualified = format!("foreign.{}", other.namespace);
     for arguments in [
         ["why", "foreign"],
@@ -95,18 +101,13 @@ fn other_namespaces_are_closed(app: &Application<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Fills the mailbox with garbage that is ahead of any real command.
-fn invalid_commands_block_nothing(app: &Application<'_>) -> Result<()> {
-    let commands: Vec<_> = (0..10)
-        .map(|id| format!("command.slimfaas.io/0{id}=["))
-        .collect();
-    let mut annotate = vec!["annotate", "configmap", "slimfaas-sleep"];
-    annotate.extend(commands.iter().map(String::as_str));
-
-    app.fixture.kubectl(&annotate)?;
-    wait("a valid command is answered", TIMEOUT, || {
-        ensure_why_says(app, "Off by its schedule").map(Some)
-    })
+/// Adds more garbage than the gateway reads, ahead of any real wish.
+fn invalid_wishes_block_nothing(app: &Application<'_>) -> Result<()> {
+    let garbage: Value = (0..200).map(|id| (id.to_string(), "[")).collect();
+    let patch = json!({"data": garbage}).to_string();
+    app.fixture
+        .kubectl(&["patch", "configmap/slimfaas-wishes", "--patch", &patch])?;
+    ensure_why_says(app, "Off by its schedule")
 }
 
 /// Sends requests as a forgotten browser tab does, until the group sleeps and they are rejected.
@@ -119,9 +120,11 @@ fn poll_until_off(app: &Application<'_>) -> Result<()> {
 }
 
 fn ensure_why_says(app: &Application<'_>, expected: &str) -> Result<()> {
-    let why = as_developer(app, &["why", app.name, "--output=json"])?;
-    ensure!(why.contains(expected), "{why}");
-    Ok(())
+    wait("the status follows", TIMEOUT, || {
+        let why = as_developer(app, &["why", app.name, "--output=json"])?;
+        ensure!(why.contains(expected), "{why}");
+        Ok(Some(()))
+    })
 }
 
 /// Runs `slimfaas` in the application's namespace, and returns its standard output.

@@ -49,8 +49,10 @@ impl Site {
         wait("the namespace is restored", TIMEOUT, || {
             self.check_whole(app)?;
 
-            let records = app.fixture.get("configmap", "slimfaas-sleep");
-            ensure!(records.is_err(), "records are left: {records:?}");
+            let own = app
+                .fixture
+                .list("configmaps", "app.kubernetes.io/managed-by=slimfaas")?;
+            ensure!(own.is_empty(), "ConfigMaps are left: {own:?}");
             let services = app.fixture.list("services", "")?;
             ensure!(services.len() == 2, "Services are left: {services:?}");
             let selector =

@@ -33,11 +33,7 @@ pub(super) fn handle(
     Ok(json(&describe(api, function, group)))
 }
 
-pub(super) fn describe(
-    api: &Api,
-    function: &Function,
-    group: Option<GroupOverview>,
-) -> FunctionHistory {
+fn describe(api: &Api, function: &Function, group: Option<GroupOverview>) -> FunctionHistory {
     let id = &function.id;
     let view = api.registry.view();
     let history = &api.history;

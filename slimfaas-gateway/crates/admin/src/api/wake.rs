@@ -4,12 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::{Response, StatusCode};
-use slimfaas_api::command::HOLD_DURATION_MAX;
 use slimfaas_api::group::SleepAccepted;
 use slimfaas_coordination::SleepAction;
 use slimfaas_model::access::caller::Access;
 use slimfaas_model::plan::ScaleToZero;
 use slimfaas_model::scaling::schedule::WakeMode;
+use slimfaas_model::scaling::wish::{HOLD_DURATION_MAX, WishVerb};
+use slimfaas_model::scaling::workload::RESTORE_NOTICE;
 use slimfaas_model::spec::Pause;
 use slimfaas_orchestrator::ScaleError;
 use slimfaas_platform::clock;
@@ -148,9 +149,38 @@ pub(super) async fn sleep(
     })
 }
 
+/// Acts on a stored wish. The scaler reads a hold by itself, and any other wish has replaced it.
+pub(super) async fn grant(
+    api: &Api,
+    members: &[Arc<Function>],
+    verb: WishVerb,
+) -> Result<(), ScaleRefusal> {
+    wait_for_scaler(|| is_held(members) == (verb == WishVerb::Hold)).await;
+    match verb {
+        WishVerb::Hold => wakeable_member(members).map(drop),
+        WishVerb::Wake => wake_members(api, members, None).await,
+        // A newer wish is a hold, which must stay.
+        WishVerb::Sleep if is_held(members) => Ok(()),
+        WishVerb::Sleep => request_sleep(api, members).await.map(drop),
+    }
+}
+
+fn wakeable_member(members: &[Arc<Function>]) -> Result<&Function, ScaleRefusal> {
+    if let Some(member) = members.iter().find(|member| !member.is_kept_stopped()) {
+        Ok(member)
+    } else if members
+        .iter()
+        .any(|member| member.spec.pause == Some(Pause::Stopped))
+    {
+        Err(ScaleRefusal::Paused)
+    } else {
+        Err(ScaleRefusal::StoppedByOwner)
+    }
+}
+
 /// Wakes a function or a group for a person, and withdraws its sleep request. A `hold` replaces the
 /// present one.
-pub(super) async fn wake_members(
+async fn wake_members(
     api: &Api,
     members: &[Arc<Function>],
     hold: Option<Duration>,
@@ -158,15 +188,7 @@ pub(super) async fn wake_members(
     if hold.is_some_and(|time| time.is_zero() || time > HOLD_DURATION_MAX) {
         return Err(ScaleRefusal::InvalidHold);
     }
-    let Some(member) = members.iter().find(|member| !member.is_kept_stopped()) else {
-        if members
-            .iter()
-            .any(|member| member.spec.pause == Some(Pause::Stopped))
-        {
-            return Err(ScaleRefusal::Paused);
-        }
-        return Err(ScaleRefusal::StoppedByOwner);
-    };
+    let member = wakeable_member(members)?;
 
     let hold = match hold {
         None if mode_of(member) == WakeMode::Off => Some(OFF_PERIOD_HOLD),
@@ -189,7 +211,7 @@ pub(super) async fn wake_members(
 
 /// Ends the hold of a function or a group, and asks all gateways to stop it as soon as it is not in
 /// use.
-pub(super) async fn request_sleep(
+async fn request_sleep(
     api: &Api,
     members: &[Arc<Function>],
 ) -> Result<SleepAccepted, ScaleRefusal> {
@@ -234,6 +256,10 @@ fn mode_of(member: &Function) -> WakeMode {
 
 /// Explains why a sleep request would stop none of `members`.
 fn sleep_refusal(members: &[Arc<Function>]) -> Option<String> {
+    if members.first()?.workload.is_being_restored {
+        return Some(RESTORE_NOTICE.to_owned());
+    }
+
     // One paused member keeps its whole group up.
     if let Some(paused) = members
         .iter()

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use slimfaas_model::scaling::group::DEFAULT_GRACE_PERIOD;
+use slimfaas_model::scaling::workload::RESTORE_NOTICE;
 use slimfaas_model::service::DirectConnections;
 use slimfaas_model::status::FunctionState;
 use slimfaas_platform::clock::{self, Tick};
@@ -17,10 +18,20 @@ use super::record::summarize_queue;
 /// dates it by the agent's report, and tells its peers.
 const REPORT_SKEW: Duration = Duration::from_secs(1);
 
+/// Either [`explain::explain`] or [`explain::summarize`].
+type Wording = fn(&ExplainInput<'_>) -> Explanation;
+
 impl History {
     /// Returns the state of a function and the reason for it.
     pub(crate) fn explain(&self, function: &Function) -> Explanation {
-        let mut explanation = self.explain_scaling(function);
+        self.explain_by(function, explain::explain)
+    }
+
+    pub(super) fn explain_by(&self, function: &Function, wording: Wording) -> Explanation {
+        let mut explanation = self.explain_scaling(function, wording);
+        if function.workload.is_being_restored && !explanation.text.contains(RESTORE_NOTICE) {
+            explanation.text = format!("{RESTORE_NOTICE}. {}", explanation.text);
+        }
 
         if explanation.state == FunctionState::Asleep
             && let Some(left) = long_drain_left(function)
@@ -53,7 +64,7 @@ impl History {
     }
 
     /// Explains a function's number of replicas from its live counters and its recorded history.
-    fn explain_scaling(&self, function: &Function) -> Explanation {
+    fn explain_scaling(&self, function: &Function, wording: Wording) -> Explanation {
         let now = clock::now();
         let calls = function.live.calls.total();
         let direct = function.direct_connections();
@@ -114,7 +125,7 @@ impl History {
         if input.failure.is_none() {
             input.replicas_ready = input.replicas_ready.max(function.replicas_routable());
         }
-        explain::explain(&input)
+        wording(&input)
     }
 }
 

@@ -1,5 +1,7 @@
 //! Finds out why a function does not start, and tells the proxy when waiting for it is futile.
 
+use std::sync::Arc;
+
 use slimfaas_model::failure::{FailureSeverity, StartFailure};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::spec::Dependency;
@@ -32,7 +34,11 @@ impl History {
         };
 
         let now = clock::unix_millis();
-        self.records.lock().change(&function.id, |record| {
+        let mut records = self.records.lock();
+        records
+            .changed_namespaces
+            .insert(Arc::clone(&function.id.namespace));
+        records.change(&function.id, |record| {
             record.observe_other_starts(others_starting_at);
             record.observe_failure(cause, now);
             record.publish_failure(function, now);

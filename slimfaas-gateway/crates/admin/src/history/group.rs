@@ -3,17 +3,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use slimfaas_api::group::{GroupOverview, MemberOverview, MemberUse};
+use slimfaas_api::group::{GroupOverview, GroupSummary, MemberOverview, MemberUse};
 use slimfaas_model::scaling::group::GroupPhase;
 use slimfaas_model::scaling::schedule::{CalendarState, WakeMode};
-use slimfaas_model::scaling::workload::Rollout;
+use slimfaas_model::scaling::workload::{RESTORE_NOTICE, Rollout};
 use slimfaas_model::spec::Pause;
 use slimfaas_model::status::FunctionState;
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_registry::decision::{GroupDecision, Reason};
 use slimfaas_registry::view::Function;
 use slimfaas_scaler::explain::{
-    Concern, Explanation, asleep_for, at_most, because, describe_calendar, span,
+    Concern, Explanation, asleep_for, at_most, because, describe_calendar, span, summarize,
 };
 use slimfaas_scaler::gitops;
 use slimfaas_scaler::preview::{OUTBOUND_WORK_ADVICE, may_have_outbound_work};
@@ -43,6 +43,7 @@ struct GroupOutlook {
     /// The members that take long to start, without failing.
     slow_members: Vec<String>,
     is_sleep_requested: bool,
+    is_being_restored: bool,
     calendar: CalendarState,
 }
 
@@ -55,11 +56,7 @@ impl History {
             .iter()
             .find_map(|member| member.live.decision().group.clone())?;
         let explanations: Vec<_> = members.iter().map(|member| self.explain(member)).collect();
-        let overviews: Vec<_> = members
-            .iter()
-            .zip(&explanations)
-            .map(|(member, explanation)| member_overview(member, explanation))
-            .collect();
+        let overviews = member_overviews(members, &explanations);
         let running_job = members
             .iter()
             .find_map(|member| member.workload.running_job.as_deref());
@@ -91,6 +88,38 @@ impl History {
         };
         group.reason = describe(&group, &outlook);
         Some(group)
+    }
+
+    /// Describes a group or a single function for the status of its namespace, as JSON.
+    pub(crate) fn summarize(&self, members: &[Arc<Function>]) -> Option<String> {
+        let explanations: Vec<_> = members
+            .iter()
+            .map(|member| self.explain_by(member, summarize))
+            .collect();
+        let overviews = member_overviews(members, &explanations);
+        if members.first()?.spec.group.is_none() {
+            return serde_json::to_string_pretty(overviews.first()?).ok();
+        }
+
+        let mut group = self.explain_group(members)?;
+        group.kept_up_by = None;
+        let mut outlook = GroupOutlook {
+            asleep_for: None,
+            sleeps_in: None,
+            drain_left: None,
+            ..outlook(members, &explanations)
+        };
+        outlook.calendar.until = None;
+
+        let summary = GroupSummary {
+            reason: describe(&group, &outlook),
+            name: group.name,
+            phase: group.phase,
+            state: group.state,
+            members: overviews,
+            advice: group.advice,
+        };
+        serde_json::to_string_pretty(&summary).ok()
     }
 
     /// Returns the shortest time that a member was stopped in the last day. Members that never
@@ -129,6 +158,17 @@ fn advice(members: &[Arc<Function>]) -> Vec<String> {
         ));
     }
     advice
+}
+
+fn member_overviews(
+    members: &[Arc<Function>],
+    explanations: &[Explanation],
+) -> Vec<MemberOverview> {
+    members
+        .iter()
+        .zip(explanations)
+        .map(|(member, explanation)| member_overview(member, explanation))
+        .collect()
 }
 
 fn member_overview(member: &Function, explanation: &Explanation) -> MemberOverview {
@@ -271,6 +311,9 @@ fn outlook(members: &[Arc<Function>], explanations: &[Explanation]) -> GroupOutl
             .unwrap_or_default(),
         still_up: still_up(members, explanations),
         slow_members: slow_members(members, explanations),
+        is_being_restored: members
+            .iter()
+            .any(|member| member.workload.is_being_restored),
         is_sleep_requested: members
             .iter()
             .any(|member| member.live.sleep_requested_at().is_some()),
@@ -312,6 +355,10 @@ fn describe(group: &GroupOverview, outlook: &GroupOutlook) -> String {
     }
     if is_paused(Pause::Up) {
         return "Paused: it does not sleep while SlimFaas/Paused is Up.".to_owned();
+    }
+
+    if outlook.is_being_restored {
+        return format!("{RESTORE_NOTICE}.");
     }
 
     let calendar = describe_calendar(outlook.calendar, clock::unix_millis());

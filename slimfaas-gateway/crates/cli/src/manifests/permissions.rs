@@ -7,6 +7,7 @@ use slimfaas_config::jobs;
 use slimfaas_kube_objects::installation::Installation;
 use slimfaas_kube_objects::kinds::{KINDS, KindInfo};
 use slimfaas_kube_objects::rbac::format_rule;
+use slimfaas_kube_objects::wishes::{STATUS, WISHES};
 use slimfaas_kube_objects::workload::record::RECORDS;
 use slimfaas_kubernetes::{GatewaySecret, NamespaceConsent};
 
@@ -74,15 +75,14 @@ impl Rule {
 
 /// Returns the rules that every gateway needs in each namespace that it serves.
 fn common_rules() -> Vec<Rule> {
+    const ALL_VERBS: &str = "get list watch create patch delete";
+
     let mut rules = vec![
         Rule::new(CORE_GROUP, "pods", "list watch patch"),
         Rule::new(CORE_GROUP, "services", "list watch"),
-        Rule::new(
-            CORE_GROUP,
-            "configmaps",
-            "get list watch create patch delete",
-        )
-        .only(RECORDS),
+        Rule::new(CORE_GROUP, "configmaps", ALL_VERBS).only(RECORDS),
+        Rule::new(CORE_GROUP, "configmaps", ALL_VERBS).only(WISHES),
+        Rule::new(CORE_GROUP, "configmaps", ALL_VERBS).only(STATUS),
         Rule::new(CORE_GROUP, "persistentvolumeclaims", "list watch"),
         Rule::new("apps", "replicasets", "list"),
         Rule::new("apps", "replicasets/scale", "patch"),

@@ -9,14 +9,13 @@ use anyhow::{Result, bail, ensure};
 use clap::Args;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use slimfaas_api::command::{SubjectKind, SubjectVerb};
 use slimfaas_api::group::{GroupOverview, SleepAccepted};
 use slimfaas_api::history::FunctionHistory;
 use slimfaas_model::scaling::group::GroupPhase;
 use slimfaas_model::status::FunctionState;
 use slimfaas_platform::clock;
 
-use self::channel::{CommandChannel, described};
+use self::channel::{CommandChannel, POLL_INTERVAL, SubjectKind, SubjectVerb, described};
 use self::hold::HoldOptions;
 use crate::connection::{GatewayOptions, NotFound};
 use crate::output::{OutputOptions, note, printable};
@@ -159,7 +158,7 @@ async fn wait_for(
 
     loop {
         // The first pause lets the scaler decide.
-        tokio::time::sleep(gateway.poll_interval()).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         status = status.fetch_again(gateway).await?;
         if status.has_reached(goal)? {
             return Ok(status);
@@ -195,7 +194,7 @@ impl SubjectStatus {
                 ));
                 has_noted = true;
             }
-            tokio::time::sleep(gateway.poll_interval()).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 

@@ -24,7 +24,7 @@ use tower::BoxError;
 const STREAMS_MAX: u32 = 96;
 /// Maximum number of connections, which is enough for the watches of 800 listed namespaces. Tests
 /// reach it sooner.
-const CONNECTIONS_MAX: usize = if cfg!(test) { 4 } else { 160 };
+const CONNECTIONS_MAX: usize = if cfg!(test) { 4 } else { 180 };
 /// Flow-control window of a stream, in bytes. A connection's window is the sum for all its streams,
 /// so that a log with a slow reader never stalls a watch.
 const STREAM_WINDOW: u32 = 128 * 1024;

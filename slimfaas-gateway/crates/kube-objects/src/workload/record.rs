@@ -1,5 +1,5 @@
 //! The ConfigMap in which gateways keep what must outlast them: the replicas of each object from
-//! before its sleep, its last pod template that is known to start, and its hold. Pure.
+//! before its sleep, and its last pod template that is known to start. Pure.
 //!
 //! No release of an application rewrites or prunes it, unlike an annotation. There is one for a
 //! whole namespace, so that RBAC can restrict the gateways to its name.
@@ -14,7 +14,6 @@ use slimfaas_model::scaling::operator::FieldValue;
 
 use super::rollout::TemplateHash;
 use crate::kinds::SleepKind;
-use crate::mailbox;
 use crate::object::Uid;
 
 /// Name of the ConfigMap. Each value is an [`ObjectRecord`] as JSON, under the key that
@@ -33,8 +32,6 @@ pub struct NamespaceRecords {
     pub namespace: Arc<str>,
     /// The valid records.
     pub by_key: BTreeMap<String, ObjectRecord>,
-    /// A command waits in the ConfigMap's [`mailbox`].
-    pub has_commands: bool,
 }
 
 /// The record of one workload or CronJob.
@@ -53,9 +50,6 @@ pub struct ObjectRecord {
     /// The value that this sleep has replaced in an operator's resource, if the field had one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub former: Option<FieldValue>,
-    /// End of the latest hold by `slimfaas wake --for`, in Unix seconds.
-    #[serde(rename = "heldUntil", skip_serializing_if = "Option::is_none")]
-    pub held_until: Option<i64>,
 }
 
 /// A pod template for which no release is waiting.
@@ -93,13 +87,13 @@ impl NamespaceRecords {
         }
 
         let entries = object.data.unwrap_or_default().into_iter();
-        let annotations = object.metadata.annotations.unwrap_or_default();
         Some(Self {
-            has_commands: mailbox::next_command(&annotations).is_some(),
             uid: object.metadata.uid?.into(),
             namespace: object.metadata.namespace?.into(),
             by_key: entries
-                .filter_map(|(key, text)| Some((key, ObjectRecord::parse(&text)?)))
+                .filter_map(|(key, text)| {
+                    ObjectRecord::parse(&key, &text).map(|record| (key, record))
+                })
                 .collect(),
         })
     }
@@ -125,18 +119,24 @@ impl NamespaceRecords {
 }
 
 impl ObjectRecord {
-    /// Reads a value of the ConfigMap. An invalid one counts as absent.
-    pub fn parse(text: &str) -> Option<Self> {
+    /// Reads an entry of the ConfigMap. Tenants can write it, so an entry that no gateway would
+    /// write counts as absent.
+    pub fn parse(key: &str, text: &str) -> Option<Self> {
         if text.len() > RECORD_BYTES_MAX {
             return None;
         }
-
-        // Kubernetes would reject more replicas for ever, which would fail an uninstallation.
         let record: Self = serde_json::from_str(text).ok()?;
-        if record
-            .sleep
-            .is_some_and(|sleep| i32::try_from(sleep.from).is_err())
-        {
+        let Some(sleep) = record.sleep else {
+            return Some(record);
+        };
+
+        // A restore must be able to reach `from`, and must end the sleep by that.
+        let replicas_max = match SleepKind::CronJob.name_in(key) {
+            Some(_) => 1,
+            None => i32::MAX.unsigned_abs(),
+        };
+        let is_stop = sleep.to < sleep.from && sleep.from <= replicas_max;
+        if !is_stop || sleep.generation.is_some_and(|generation| generation < 1) {
             return None;
         }
         Some(record)
@@ -149,15 +149,22 @@ mod tests {
 
     use super::*;
 
-    fn read(replicas: u32) -> Option<ObjectRecord> {
-        let sleep = json!({"from": replicas, "to": 0, "since": 0});
-        let record = json!({"gateway": "slimfaas", "uid": "u", "sleep": sleep});
-        ObjectRecord::parse(&record.to_string())
-    }
-
     #[test]
-    fn a_record_of_impossible_replicas_is_ignored() {
-        assert!(read(3).is_some());
-        assert!(read(1 << 31).is_none());
+    fn a_sleep_that_no_gateway_would_record_is_dropped() {
+        for (key, from, to, generation, is_valid) in [
+            ("deployment.web", 3_u32, 1, 1, true),
+            ("deployment.web", 1 << 31, 0, 1, false),
+            ("deployment.web", 0, 0, 1, false),
+            ("deployment.web", 2, 3, 1, false),
+            ("deployment.web", 2, 0, 0, false),
+            ("cronjob.report", 1, 0, 1, true),
+            ("cronjob.report", 2, 1, 1, false),
+        ] {
+            let sleep = json!({"from": from, "to": to, "since": 0, "generation": generation});
+            let record = json!({"gateway": "slimfaas", "uid": "u", "sleep": sleep});
+
+            let parsed = ObjectRecord::parse(key, &record.to_string());
+            assert_eq!(parsed.is_some(), is_valid, "{key} {sleep}");
+        }
     }
 }

@@ -10,7 +10,7 @@ use slimfaas_kube_objects::pod::{PodFacts, Stage};
 use slimfaas_kube_objects::services::ServiceFacts;
 use slimfaas_kube_objects::services::slice::{PodReference, SliceEndpoint};
 use slimfaas_kube_objects::workload::Workload;
-use slimfaas_kube_objects::workload::uninstall::MarkedChange;
+use slimfaas_kube_objects::workload::uninstall::{MarkedChange, UninstallMarker};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::net::peer::{DesiredNodes, NOWHERE, Peer};
 use slimfaas_model::plan::{
@@ -131,14 +131,26 @@ impl GatewayFacts {
 
         is_marked_for(&tracked.workload, namespace)
     }
+
+    pub(super) fn uninstall_marker<'a>(
+        &self,
+        workloads: &'a WorkloadIndex,
+    ) -> Option<&'a UninstallMarker> {
+        marker_in_force(&workloads.of_owner(self.workload.as_ref()?)?.workload)
+    }
 }
 
 /// Returns whether the `gateways` must leave the workloads of a namespace alone.
 pub(crate) fn is_marked_for(gateways: &Workload, namespace: &str) -> bool {
-    gateways.uninstall_marker.as_ref().is_some_and(|marker| {
-        marker.covers(namespace)
-            && marker.progress(gateways.generation, gateways.rollout) != MarkedChange::Complete
-    })
+    marker_in_force(gateways).is_some_and(|marker| marker.covers(namespace))
+}
+
+fn marker_in_force(gateways: &Workload) -> Option<&UninstallMarker> {
+    let marker = gateways.uninstall_marker.as_ref()?;
+    match marker.progress(gateways.generation, gateways.rollout) {
+        MarkedChange::Pending | MarkedChange::RollingOut => Some(marker),
+        MarkedChange::Complete => None,
+    }
 }
 
 /// The pod of this gateway, and the workload that runs it with its peers.

@@ -158,10 +158,6 @@ pub(super) fn workload_state(
 
     WorkloadState {
         sleep,
-        held_until: workload
-            .record
-            .as_ref()
-            .and_then(|record| record.held_until),
         is_stopped_by_owner: owner_stop == Some(OwnerStop::Confirmed),
         rollout,
         history,

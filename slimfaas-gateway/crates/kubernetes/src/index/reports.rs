@@ -16,6 +16,7 @@ use super::pods::PodIndex;
 use super::policies::NetworkPolicies;
 use super::records::ReconcilerFindings;
 use super::tracked_pod::{Replacement, ThawCheck, TrackedPod};
+use super::wishes::WishIndex;
 use super::workloads::{TrackedWorkload, WorkloadIndex};
 use super::{records, routable, thaws};
 
@@ -29,6 +30,7 @@ pub(super) struct ReportSources<'a> {
     pub(super) claims: &'a SharedClaims,
     pub(super) operators: &'a OperatorIndex,
     pub(super) findings: &'a ReconcilerFindings,
+    pub(super) wishes: &'a WishIndex,
     pub(super) gateways: &'a GatewayFacts,
 }
 
@@ -53,6 +55,7 @@ impl ReportSources<'_> {
             .pods
             .of_workload(workload)
             .filter_map(TrackedPod::wake_step);
+        let marker = self.gateways.uninstall_marker(self.workloads);
 
         Some(FunctionReport {
             id: id.clone(),
@@ -64,6 +67,8 @@ impl ReportSources<'_> {
             replicas_requested: workload.replicas_requested,
             workload: WorkloadState {
                 replicas_routable: Some(routable),
+                held_until: self.wishes.held_until(id, parsed.spec.group.as_deref()),
+                is_being_restored: marker.is_some_and(|marker| marker.covers(&id.namespace)),
                 wake_step: steps.max(),
                 has_http_probe: self
                     .pods

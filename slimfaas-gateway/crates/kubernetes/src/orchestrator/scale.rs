@@ -14,9 +14,8 @@ use slimfaas_kube_objects::client::{CONFLICT, NOT_FOUND, RequestError, UNPROCESS
 use slimfaas_kube_objects::object::Uid;
 use slimfaas_kube_objects::rbac;
 use slimfaas_kube_objects::workload::Workload;
-use slimfaas_kube_objects::workload::uninstall::UNINSTALLING;
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::scaling::workload::Rollout;
+use slimfaas_model::scaling::workload::{RESTORE_NOTICE, Rollout};
 use slimfaas_model::spec::{FunctionSpec, Pause};
 use slimfaas_orchestrator::{ScaleError, Scaling};
 use slimfaas_platform::clock;
@@ -152,10 +151,7 @@ impl KubeOrchestrator {
 
     fn workload_to_stop(&self, scaling: &Scaling) -> Result<Box<Workload>, ScaleError> {
         if self.index().is_uninstalling(&scaling.function.namespace) {
-            return Err(ScaleError::Refused(format!(
-                "SlimFaas is being uninstalled or upgraded; if not, remove {UNINSTALLING} from its \
-                 StatefulSet"
-            )));
+            return Err(ScaleError::Refused(RESTORE_NOTICE.to_owned()));
         }
         self.workload_to_scale(scaling)
     }

@@ -190,7 +190,7 @@ mod tests {
         if !gateway.is_empty() {
             let sleep = json!({"from": 1, "to": 0, "since": 0, "generation": 1});
             let record = json!({"gateway": gateway, "uid": "u", "sleep": sleep});
-            facts.state.record = ObjectRecord::parse(&record.to_string());
+            facts.state.record = ObjectRecord::parse("cronjob.report", &record.to_string());
         }
         facts
     }

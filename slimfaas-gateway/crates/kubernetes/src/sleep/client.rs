@@ -315,10 +315,18 @@ impl SleepClient {
                 .patch_at(subresource, &object.id.name, &params, &patch)
                 .await
             {
-                Ok(patched) if subresource.is_none() => {
-                    return self.remove_own_fields(object, &patched.decode()?).await;
+                Ok(patched) => {
+                    let patched = patched.decode()?;
+                    // A default or a webhook has undone the change, as it would a repetition.
+                    if patched.metadata.resource_version == live.metadata.resource_version {
+                        let message = "the API server has accepted the patch, but changed nothing";
+                        return Err(RequestError::Unstorable(message.to_owned()));
+                    }
+                    if subresource.is_none() {
+                        self.remove_own_fields(object, &patched).await?;
+                    }
+                    return Ok(());
                 }
-                Ok(_) => return Ok(()),
                 Err(kube::Error::Api(status)) if status.code == CONFLICT => {}
                 Err(error) => return Err(error.into()),
             }
@@ -524,6 +532,6 @@ pub(crate) fn patch_params() -> PatchParams {
     }
 }
 
-fn json_patch(operations: &Value) -> Patch<Value> {
+pub(crate) fn json_patch(operations: &Value) -> Patch<Value> {
     Patch::Json(Decode::from_value(operations).expect("a JSON patch"))
 }

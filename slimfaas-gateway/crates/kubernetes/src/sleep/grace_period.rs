@@ -181,7 +181,7 @@ mod tests {
             "status": {"observedGeneration": observed},
         });
         Workload {
-            record: ObjectRecord::parse(&record.to_string()),
+            record: ObjectRecord::parse("deployment.web", &record.to_string()),
             ..Workload::of_deployment(decoded(&object)).unwrap()
         }
     }

@@ -25,7 +25,6 @@ const DEPLOYMENT: SleepKind = SleepKind::Workload(WorkloadKind::Deployment);
 
 fn record() -> ObjectRecord {
     ObjectRecord {
-        held_until: None,
         gateway: "shop".to_owned(),
         uid: "web".to_owned(),
         template: None,
@@ -55,11 +54,11 @@ struct FakeNamespace {
 }
 
 impl FakeNamespace {
-    /// The ConfigMap also has a key that is no record, so it is never deleted.
+    /// The ConfigMap also has a record of another installation, so it is never deleted.
     fn with_records(keys: &[String]) -> Arc<Mutex<Self>> {
         let mut records = json!({
             "metadata": {"namespace": "shop", "name": RECORDS, "uid": "records"},
-            "data": {"note": ""},
+            "data": {"note": r#"{"gateway": "other", "uid": ""}"#},
         });
         for key in keys {
             records["data"][key] = json!(json!(record()).to_string());
@@ -130,7 +129,9 @@ fn client_of(namespace: &Arc<Mutex<FakeNamespace>>) -> Client {
     Client::new(server, "shop")
 }
 
-async fn uninstall(namespace: &Arc<Mutex<FakeNamespace>>) -> Result<(), restore::RestoreError> {
+async fn uninstall(
+    namespace: &Arc<Mutex<FakeNamespace>>,
+) -> Result<restore::NamespaceNames, restore::RestoreError> {
     let variables = [
         ("SlimFaas__Orchestrator", "Kubernetes"),
         ("SlimFaas__Namespace", "shop"),

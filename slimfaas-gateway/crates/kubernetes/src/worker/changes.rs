@@ -30,6 +30,7 @@ use slimfaas_kube_objects::watches::backoff::{ListPermission, with_backoff};
 use slimfaas_kube_objects::watches::{
     WatchNotice, Watchable, api, config, dynamic_api, follow, workload_api,
 };
+use slimfaas_kube_objects::wishes::{NamespaceWishes, WISHES};
 use slimfaas_kube_objects::workload::Workload;
 use slimfaas_kube_objects::workload::claims::SharedClaim;
 use slimfaas_kube_objects::workload::record::{NamespaceRecords, RECORDS};
@@ -64,6 +65,7 @@ pub(crate) enum Change {
     Workload(Box<Workload>),
     Pod(Box<PodFacts>),
     Records(Box<NamespaceRecords>),
+    Wishes(Box<NamespaceWishes>),
     Claim(Box<SharedClaim>),
     Autoscaler(Box<AutoscalerFacts>),
     Budget(Box<BudgetFacts>),
@@ -106,6 +108,7 @@ impl Charged for Change {
             Self::Workload(workload) => workload_bytes(workload),
             Self::Pod(facts) => bounds::weight(facts),
             Self::Records(facts) => bounds::weight(facts),
+            Self::Wishes(facts) => bounds::weight(facts),
             Self::Claim(facts) => bounds::weight(facts),
             Self::Autoscaler(facts) => bounds::weight(facts),
             Self::Budget(facts) => bounds::weight(facts),
@@ -161,6 +164,7 @@ pub(crate) enum WatchedKind {
     Workloads(WorkloadKind),
     Pods,
     Records,
+    Wishes,
     Claims,
     Autoscalers,
     Budgets,
@@ -177,6 +181,7 @@ impl WatchedKind {
         workloads.chain([
             Self::Pods,
             Self::Records,
+            Self::Wishes,
             Self::Claims,
             Self::Autoscalers,
             Self::Budgets,
@@ -198,7 +203,7 @@ impl WatchedKind {
             Self::Namespace => "namespaces",
             Self::Workloads(kind) => KindInfo::of(kind).plural,
             Self::Pods => "pods",
-            Self::Records => "configmaps",
+            Self::Records | Self::Wishes => "configmaps",
             Self::Claims => "persistentvolumeclaims",
             Self::Autoscalers => "horizontalpodautoscalers",
             Self::Budgets => "poddisruptionbudgets",
@@ -247,6 +252,12 @@ impl WatchedKind {
                 api(client, scope),
                 NamespaceRecords::of,
                 Change::Records,
+            ),
+            Self::Wishes => self.follow(
+                intake,
+                api(client, scope),
+                NamespaceWishes::of,
+                Change::Wishes,
             ),
             Self::Claims => {
                 let read = |claim| SharedClaim::of(&claim);
@@ -301,6 +312,7 @@ impl WatchedKind {
     fn events<K: Watchable>(self, api: Api<K>) -> WatchEvents<K> {
         let config = match self {
             Self::Records => config().fields(&format!("metadata.name={RECORDS}")),
+            Self::Wishes => config().fields(&format!("metadata.name={WISHES}")),
             _ => config(),
         };
         let permission = if self.is_optional() || self == Self::Ingresses {

@@ -5,6 +5,10 @@ use std::time::Duration;
 
 use super::operator::OperatedState;
 
+/// Explains [`WorkloadState::is_being_restored`].
+pub const RESTORE_NOTICE: &str = "SlimFaas is being uninstalled or upgraded, so nothing goes to sleep; if \
+    that has failed, repeat it, or remove the annotation slimfaas.io/uninstalling from its StatefulSet";
+
 /// The state of a function's workload beyond its replicas and pods. The default describes a local
 /// process.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -13,6 +17,8 @@ pub struct WorkloadState {
     pub sleep: Option<RecordedSleep>,
     /// End of the latest hold by `slimfaas wake --for`, in Unix seconds. It may have passed.
     pub held_until: Option<i64>,
+    /// An uninstall or an upgrade restores the workload, so no gateway may stop it.
+    pub is_being_restored: bool,
     /// The workload is a member that its owner has scaled to zero, so no wake starts it.
     pub is_stopped_by_owner: bool,
     /// The progress of the latest change to the pod template.

@@ -470,3 +470,26 @@ fn says_that_a_scale_down_waits() {
     let text = "Busy: 1 request in flight. A scale-down waits for calls to end.";
     check(&input, Awake, text);
 }
+
+#[test]
+fn a_summary_changes_with_neither_time_nor_traffic() {
+    for (reason, age, calls) in [
+        (Reason::Call, 200, 0),
+        (Reason::Busy, 0, 7),
+        (Reason::DirectConnections, 30, 1),
+    ] {
+        let decision = decision(1, reason, Some(300));
+        let mut input = function(1, 1, &decision);
+        input.last_call = called(age, Some("other/client"));
+        input.in_flight = calls;
+        input.queue.dead = calls.into();
+        input.direct.open = calls;
+        input.direct.callers = vec!["other/client".to_owned()];
+
+        assert_eq!(summarize(&input).text, "Sleeps after 5 min without use.");
+    }
+
+    let idle = decision(0, Reason::Idle, None);
+    let asleep = summarize(&function(0, 0, &idle));
+    assert_eq!(asleep.text, "Asleep. Wakes on the next request.");
+}

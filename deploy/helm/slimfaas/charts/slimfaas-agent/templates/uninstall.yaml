@@ -16,6 +16,8 @@ spec:
       {{- include "slimfaas-agent.podMetadata" (list . "slimfaas-agent-uninstall") | nindent 6 }}
     spec:
       restartPolicy: Never
+      # The pods of tenants must not keep this one from being scheduled.
+      priorityClassName: {{ .Values.priorityClassName | quote }}
       serviceAccountName: slimfaas-agent-uninstall
       automountServiceAccountToken: true
       enableServiceLinks: false

@@ -1,5 +1,5 @@
-//! Sends a command for a function or a group: over HTTP, or through the mailbox of its namespace if
-//! the user has no admin token.
+//! Sends a command for a function or a group: over HTTP, or through the ConfigMaps of its namespace
+//! if the user has no admin token.
 
 #[cfg(feature = "kubernetes")]
 mod kubernetes;
@@ -9,20 +9,36 @@ use std::time::Duration;
 use anyhow::Result;
 use http::Method;
 use serde::de::DeserializeOwned;
-use slimfaas_api::command::{SubjectCommand, SubjectKind, SubjectVerb};
 
 use crate::connection::{GatewayConnection, GatewayLocation, GatewayOptions, encoded};
+
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+#[derive(Clone, Copy)]
+pub(super) enum SubjectVerb {
+    Why,
+    Wake,
+    /// Starts the subject, and keeps it awake for this many seconds.
+    Hold(u64),
+    Sleep,
+}
+
+#[derive(Clone, Copy)]
+pub(super) enum SubjectKind {
+    Function,
+    Group,
+}
 
 pub(super) enum CommandChannel {
     Http(GatewayConnection),
     #[cfg(feature = "kubernetes")]
-    Mailbox(crate::mailbox::Mailbox),
+    Namespace(kubernetes::NamespaceChannel),
 }
 
 impl CommandChannel {
     #[cfg_attr(
         not(feature = "kubernetes"),
-        expect(unused_variables, reason = "the subject only selects a mailbox")
+        expect(unused_variables, reason = "the subject only selects a namespace")
     )]
     pub(super) async fn open(options: &GatewayOptions, subject: &str) -> Result<Self> {
         match options.locate().await? {
@@ -37,16 +53,7 @@ impl CommandChannel {
         match self {
             Self::Http(gateway) => gateway.is_forwarded_with_token(),
             #[cfg(feature = "kubernetes")]
-            Self::Mailbox(_) => true,
-        }
-    }
-
-    pub(super) fn poll_interval(&self) -> Duration {
-        match self {
-            Self::Http(_) => Duration::from_millis(500),
-            // Each poll takes three writes to the API server.
-            #[cfg(feature = "kubernetes")]
-            Self::Mailbox(_) => Duration::from_secs(2),
+            Self::Namespace(_) => true,
         }
     }
 
@@ -57,32 +64,27 @@ impl CommandChannel {
         kind: SubjectKind,
         name: &str,
     ) -> Result<T> {
-        let command = SubjectCommand {
-            verb,
-            kind,
-            name: name.to_owned(),
-        };
-        let subject = described(name);
-
         match self {
             Self::Http(gateway) => {
-                let (method, path) = route(&command);
-                gateway.send(method, &path, &subject).await
+                let (method, path) = route(verb, kind, name);
+                gateway.send(method, &path, &described(name)).await
             }
             #[cfg(feature = "kubernetes")]
-            Self::Mailbox(mailbox) => kubernetes::send(mailbox, &command, &subject).await,
+            Self::Namespace(channel) => Ok(serde_json::from_value(
+                channel.send(verb, kind, name).await?,
+            )?),
         }
     }
 }
 
-fn route(command: &SubjectCommand) -> (Method, String) {
-    let name = encoded(&command.name);
-    let (kind, status_suffix) = match command.kind {
+fn route(verb: SubjectVerb, kind: SubjectKind, name: &str) -> (Method, String) {
+    let name = encoded(name);
+    let (kind, status_suffix) = match kind {
         SubjectKind::Function => ("function", "/history"),
         SubjectKind::Group => ("group", ""),
     };
 
-    match command.verb {
+    match verb {
         SubjectVerb::Why => (Method::GET, format!("/status-{kind}/{name}{status_suffix}")),
         SubjectVerb::Wake => (Method::POST, format!("/wake-{kind}/{name}")),
         SubjectVerb::Hold(secs) => (

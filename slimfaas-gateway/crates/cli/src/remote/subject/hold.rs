@@ -5,8 +5,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use chrono::{DateTime, Local, NaiveTime, TimeZone};
 use clap::Args;
-use slimfaas_api::command::{HOLD_DURATION_MAX, SubjectVerb};
+use slimfaas_model::scaling::wish::HOLD_DURATION_MAX;
 use slimfaas_platform::clock;
+
+use super::channel::SubjectVerb;
 
 #[derive(Args)]
 #[group(multiple = false)]

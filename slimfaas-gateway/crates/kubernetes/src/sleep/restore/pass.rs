@@ -1,19 +1,18 @@
-//! One pass of a restore: reads the records and their objects, and takes the next step for each.
+//! One pass of a restore: reads the records of a namespace, and takes the next step for each.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures::stream;
 use futures::stream::StreamExt;
+use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::{DynamicObject, ListParams};
 use kube::{Client, ResourceExt};
 use serde_json::json;
 use slimfaas_kube_objects::api::Api;
-use slimfaas_kube_objects::client::{NOT_FOUND, RequestError, with_timeout};
+use slimfaas_kube_objects::client::{FORBIDDEN, NOT_FOUND, RequestError, with_timeout};
 use slimfaas_kube_objects::decode::Decode;
 use slimfaas_kube_objects::kinds::SleepKind;
-use slimfaas_kube_objects::namespaces::WatchScope;
-use slimfaas_kube_objects::watches;
 use slimfaas_kube_objects::workload::Workload;
 use slimfaas_kube_objects::workload::claims::SharedClaim;
 use slimfaas_kube_objects::workload::record::{NamespaceRecords, ObjectRecord, RECORDS};
@@ -22,13 +21,14 @@ use slimfaas_platform::clock;
 
 use crate::index::claims::SharedClaims;
 use crate::record_rules::{Echo, SleepObject};
+use crate::record_store::RecordStore;
 use crate::sleep::batch::{CronJobFacts, CronJobGroup};
 use crate::sleep::client::{OrphanedRecords, SleepClient, visit_all};
 use crate::sleep::overlap::Overlap;
 use crate::sleep::writes::{self, SleepWrite};
 
-/// Maximum number of concurrent writes.
-const WRITES_MAX: usize = 16;
+/// Maximum number of concurrent writes. Each reads objects whose size a tenant chooses.
+const WRITES_MAX: usize = 4;
 
 /// An object lacks a field that its kind needs.
 struct UnreadableObject;
@@ -39,11 +39,10 @@ pub(super) struct RestorePass<'a> {
     kinds: &'a [SleepKind],
     writes: Vec<SleepWrite>,
     claims: SharedClaims,
-    pending_stops: Vec<FunctionId>,
+    /// The steps after which another pass is needed.
+    pub(super) unfinished: Vec<String>,
+    /// The steps that will fail again, until a person changes something.
     pub(super) failures: Vec<String>,
-    /// The removals of records that were denied. Their objects are restored or gone, and any tenant
-    /// can make its ConfigMap immutable, so these fail nothing.
-    pub(super) denied_removals: Vec<String>,
 }
 
 impl<'a> RestorePass<'a> {
@@ -54,63 +53,45 @@ impl<'a> RestorePass<'a> {
             kinds,
             writes: Vec::new(),
             claims: SharedClaims::default(),
-            pending_stops: Vec::new(),
+            unfinished: Vec::new(),
             failures: Vec::new(),
-            denied_removals: Vec::new(),
         }
     }
 
-    /// Plans for the namespaces with these `names`, which needs no ClusterRole.
-    pub(super) async fn plan_in(&mut self, names: &BTreeSet<Arc<str>>) {
-        for name in names {
-            let scope = WatchScope::Namespace(Arc::clone(name));
-            for records in self.list_records(&scope).await {
-                self.plan_namespace(&records).await;
+    pub(super) async fn run(&mut self, namespace: &Arc<str>, report: fn(&str)) {
+        let api = Api::<ConfigMap>::namespaced(self.client.clone(), namespace);
+        let object = match with_timeout(api.get_opt(RECORDS)).await {
+            Ok(object) => object,
+            Err(error) if error.code() == Some(FORBIDDEN) => {
+                return report(&format!(
+                    "skipped {namespace}: the namespace or its Role is gone"
+                ));
             }
-        }
-    }
+            Err(error) => return self.note_failure(&format!("read {RECORDS}"), &error),
+        };
+        let Some(records) = object.and_then(NamespaceRecords::of) else {
+            return;
+        };
 
-    /// Plans for all namespaces except those with these `names`.
-    pub(super) async fn plan_outside(&mut self, names: &BTreeSet<Arc<str>>) {
-        for records in self.list_records(&WatchScope::Cluster).await {
-            if !names.contains(&records.namespace) {
-                self.plan_namespace(&records).await;
-            }
+        // Any write deletes a ConfigMap without a valid record. Nothing depends on its success.
+        if records.by_key.is_empty() {
+            let store = RecordStore::default();
+            let _ = store.swap(self.client.clone(), namespace, Vec::new()).await;
         }
-    }
 
-    async fn plan_namespace(&mut self, records: &NamespaceRecords) {
-        self.list_claims(&records.namespace).await;
+        self.list_claims(namespace).await;
         for &kind in self.kinds {
-            self.plan_kind(records, kind).await;
+            self.plan_kind(&records, kind).await;
         }
+        self.send_writes(report).await;
     }
 
-    /// Describes what is left to do, in the imperative.
-    pub(super) fn describe_steps(&self) -> Vec<String> {
-        let writes = self.writes.iter().map(SleepWrite::describe);
-        let waits = self
-            .pending_stops
-            .iter()
-            .map(|id| format!("await the stop of {id}"));
-        writes.chain(waits).collect()
-    }
-
-    async fn list_records(&mut self, scope: &WatchScope) -> Vec<NamespaceRecords> {
-        let api = watches::api(&self.client, scope);
-        let params = ListParams::default().fields(&format!("metadata.name={RECORDS}"));
-
-        let mut all = Vec::new();
-        let listed = visit_all(&api, params, |object| {
-            all.extend(NamespaceRecords::of(object))
-        })
-        .await;
-        if let Err(error) = listed {
-            let action = format!("read the ConfigMap {RECORDS} in {scope}");
-            self.failures
-                .push(describe_failure(&action, &RequestError::Failed(error)));
+    fn note_failure(&mut self, action: &str, error: &RequestError) {
+        if error.is_denied() {
+            self.failures.push(describe_failure(action, error));
+        } else {
+            self.unfinished.push(describe_failure(action, error));
         }
-        all
     }
 
     async fn list_claims(&mut self, namespace: &str) {
@@ -167,7 +148,7 @@ impl<'a> RestorePass<'a> {
             Err(error) if error.code() == Some(NOT_FOUND) => {}
             Err(error) => {
                 let action = format!("list each {} in {namespace}", kind.as_str());
-                self.failures.push(describe_failure(&action, &error));
+                self.note_failure(&action, &error);
             }
         }
     }
@@ -198,7 +179,9 @@ impl<'a> RestorePass<'a> {
 
         match write {
             Some(write) => self.writes.push(write),
-            None => self.pending_stops.push(id),
+            None => self
+                .unfinished
+                .push(format!("the stop of {id} may still arrive")),
         }
         Ok(())
     }
@@ -218,10 +201,11 @@ impl<'a> RestorePass<'a> {
         Some(SleepWrite::of(object, action, overlap))
     }
 
-    pub(super) async fn send_writes(&mut self, report: fn(&str)) {
+    async fn send_writes(&mut self, report: fn(&str)) {
         let client = SleepClient::new(&self.client, &Arc::default());
-        let requests = self.writes.drain(..).map(|write| {
-            let request = write.clone().send(client.clone(), self.gateway.to_owned());
+        let gateway = self.gateway;
+        let requests = std::mem::take(&mut self.writes).into_iter().map(|write| {
+            let request = write.clone().send(client.clone(), gateway.to_owned());
             async move { (write, with_timeout(request).await) }
         });
 
@@ -229,13 +213,19 @@ impl<'a> RestorePass<'a> {
         while let Some((write, response)) = responses.next().await {
             let action = write.describe();
             match response {
-                Ok(()) => report(&action),
-                // The next pass decides from the newer state.
-                Err(error) if writes::is_superseded(&error) => {}
-                Err(error) if error.is_denied() && write.removes_records() => {
-                    self.denied_removals.push(describe_failure(&action, &error));
+                Ok(()) => {
+                    report(&action);
+                    self.unfinished.push(format!("still had to {action}"));
                 }
-                Err(error) => self.failures.push(describe_failure(&action, &error)),
+                // Its object is restored or gone, and a tenant can make the ConfigMap immutable.
+                Err(error) if error.is_denied() && write.removes_records() => {
+                    let failure = describe_failure(&action, &error);
+                    report(&format!("ignored, since nothing is asleep: {failure}"));
+                }
+                Err(error) if writes::is_superseded(&error) => self.unfinished.push(format!(
+                    "cannot {action} while it changes, or its old pods terminate"
+                )),
+                Err(error) => self.note_failure(&action, &error),
             }
         }
     }

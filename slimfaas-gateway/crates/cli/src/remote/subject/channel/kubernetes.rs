@@ -1,46 +1,199 @@
-//! The channels to a gateway in a cluster.
+//! The channels to the gateways of a cluster: a port-forward, or the wishes and the status of a
+//! namespace, with the user's own permissions there.
 
-use anyhow::{Context, Result, bail};
-use serde::de::DeserializeOwned;
-use slimfaas_api::command::{CommandReply, SubjectCommand};
+use std::collections::BTreeMap;
+use std::time::Duration;
 
-use super::CommandChannel;
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use chrono::{DateTime, Utc};
+use k8s_openapi::api::core::v1::ConfigMap;
+use kube::api::{Patch, PatchParams};
+use serde_json::{Value, json};
+use slimfaas_api::group::{GroupSummary, MemberOverview, SleepAccepted};
+use slimfaas_kube_objects::api::Api;
+use slimfaas_kube_objects::client::{FORBIDDEN, NOT_FOUND, with_timeout};
+use slimfaas_kube_objects::wishes::{REJECTED, STATUS, UPDATED, VALID_UNTIL, WISHES, outcome_in};
+use slimfaas_model::scaling::wish::{Wish, WishVerb, is_hold_in_force, subject_key};
+use slimfaas_platform::clock;
+
+use super::{CommandChannel, POLL_INTERVAL, SubjectKind, SubjectVerb, described};
 use crate::cluster::RemoteCluster;
 use crate::connection::{GatewayOptions, NotFound};
-use crate::mailbox::Mailbox;
-use crate::output::printable;
+use crate::output::{note, printable};
 
-/// Opens a port-forward, or the mailbox of `subject` if the user has no admin token.
+/// Maximum wait for the outcome of a wish. It covers the election of a new leader.
+const OUTCOME_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Opens a port-forward or, without the admin token, the status of the namespace of `subject`.
 pub(super) async fn open(
     options: &GatewayOptions,
     cluster: &RemoteCluster,
     subject: &str,
 ) -> Result<CommandChannel> {
-    let forwarded = options.forward_port(cluster, "http").await;
-    let has_token = forwarded
-        .as_ref()
-        .is_ok_and(|gateway| gateway.token.is_some());
-    if !has_token && let Some(mailbox) = cluster.mailbox(subject).await? {
-        return Ok(CommandChannel::Mailbox(mailbox));
+    let forwarded = match options.forward_port(cluster, "http").await {
+        Ok(gateway) if gateway.token.is_some() => return Ok(CommandChannel::Http(gateway)),
+        forwarded => forwarded,
+    };
+
+    let named = subject.rsplit_once('.').map(|(_, namespace)| namespace);
+    for namespace in named.into_iter().chain([cluster.namespace()]) {
+        let api = Api::<ConfigMap>::namespaced(cluster.client(), namespace);
+        match with_timeout(api.get(STATUS)).await {
+            Ok(status) => check_age(&status.data.unwrap_or_default())?,
+            Err(error) if matches!(error.code(), Some(FORBIDDEN | NOT_FOUND)) => continue,
+            Err(error) => bail!(error.message()),
+        }
+        let namespace = namespace.to_owned();
+        return Ok(CommandChannel::Namespace(NamespaceChannel {
+            namespace,
+            api,
+        }));
     }
 
-    forwarded.map(CommandChannel::Http).context(
-        "found neither a gateway, nor functions in a namespace that you may edit; check \
-         --namespace",
-    )
+    forwarded.map(CommandChannel::Http).context(format!(
+        "found neither a gateway, nor a ConfigMap {STATUS} that you may read; check --namespace. \
+         An uninstall of SlimFaas removes that ConfigMap, and nothing sleeps while it is unfinished"
+    ))
 }
 
-pub(super) async fn send<T: DeserializeOwned>(
-    mailbox: &Mailbox,
-    command: &SubjectCommand,
-    subject: &str,
-) -> Result<T> {
-    match mailbox.send(command).await? {
-        CommandReply::Done(body) => Ok(serde_json::from_value(body)?),
-        CommandReply::Failed(reason) => bail!(printable(&reason)),
-        CommandReply::NotFound => bail!(NotFound(format!(
-            "{subject} does not exist in the namespace {}; name one of its workloads",
-            mailbox.namespace
-        ))),
+fn check_age(status: &BTreeMap<String, String>) -> Result<()> {
+    let time = |key| status.get(key)?.parse::<DateTime<Utc>>().ok();
+    let updated = time(UPDATED).unwrap_or_default();
+    ensure!(
+        time(VALID_UNTIL).is_some_and(|end| clock::utc() < end),
+        "no gateway has updated {STATUS} since {updated}; ask an administrator to run `slimfaas check`"
+    );
+
+    note(&format!(
+        "Using {STATUS}, which a gateway last updated at {updated}."
+    ));
+    Ok(())
+}
+
+pub(in crate::remote::subject) struct NamespaceChannel {
+    namespace: String,
+    api: Api<ConfigMap>,
+}
+
+impl NamespaceChannel {
+    /// Returns the body of the equivalent HTTP route.
+    pub(super) async fn send(
+        &self,
+        verb: SubjectVerb,
+        kind: SubjectKind,
+        name: &str,
+    ) -> Result<Value> {
+        let name = name
+            .strip_suffix(&format!(".{}", self.namespace))
+            .unwrap_or(name);
+        let status = self.read(STATUS).await?;
+        let found = match kind {
+            SubjectKind::Function => self.find_function(&status, name),
+            SubjectKind::Group => self.find_group(&status, name),
+        };
+        let Some((key, state)) = found else {
+            bail!(NotFound(format!(
+                "{} does not exist in the namespace {}, according to {STATUS}",
+                described(name),
+                self.namespace
+            )));
+        };
+
+        let now = clock::utc();
+        let (verb, time) = match verb {
+            SubjectVerb::Why => return Ok(state),
+            SubjectVerb::Wake => (WishVerb::Wake, now),
+            SubjectVerb::Hold(secs) => (WishVerb::Hold, now + Duration::from_secs(secs)),
+            SubjectVerb::Sleep => (WishVerb::Sleep, now),
+        };
+        self.write_wish(&key, Wish { verb, time }).await?;
+        self.await_outcome(&key).await?;
+
+        Ok(match verb {
+            WishVerb::Sleep => json!(SleepAccepted::default()),
+            WishVerb::Wake | WishVerb::Hold => Value::Null,
+        })
+    }
+
+    /// Returns the key of a function, and its state as a history without a past.
+    fn find_function(
+        &self,
+        status: &BTreeMap<String, String>,
+        name: &str,
+    ) -> Option<(String, Value)> {
+        let key = subject_key(name, None);
+        let function: MemberOverview = serde_json::from_str(status.get(&key)?).ok()?;
+
+        let history = json!({
+            "Name": name,
+            "Namespace": self.namespace,
+            "State": function.state,
+            "Reason": function.reason,
+            "Steps": [[0, function.number_requested, function.number_ready, u8::from(function.failing)]],
+            "Entries": [],
+        });
+        Some((key, history))
+    }
+
+    /// Returns the key and the overview of the group with this name, or else with this member.
+    fn find_group(&self, status: &BTreeMap<String, String>, name: &str) -> Option<(String, Value)> {
+        let (key, group) = status
+            .iter()
+            .filter_map(|(key, text)| Some((key, serde_json::from_str::<GroupSummary>(text).ok()?)))
+            .filter(|(_, group)| {
+                group.name == name || group.members.iter().any(|member| member.name == name)
+            })
+            .max_by_key(|(_, group)| group.name == name)?;
+
+        let mut overview = json!(group);
+        overview["Namespace"] = json!(self.namespace);
+        overview["Awaited"] = json!([]);
+        overview["RelayedConnections"] = json!(0);
+        overview["HoursSlept"] = json!(0);
+        Some((key.clone(), overview))
+    }
+
+    async fn write_wish(&self, key: &str, mut wish: Wish) -> Result<()> {
+        // A wake keeps a hold. A new text still makes the leader confirm it.
+        let wishes = self.read(WISHES).await?;
+        if let Some(present) = wishes.get(key).and_then(|text| Wish::parse(text))
+            && (wish.verb, present.verb) == (WishVerb::Wake, WishVerb::Hold)
+            && is_hold_in_force(present.time, wish.time)
+        {
+            wish = present;
+            wish.time += Duration::from_millis(1);
+        }
+
+        let patch = Patch::Merge(json!({"data": {key: wish.to_string()}}));
+        with_timeout(self.api.patch(WISHES, &PatchParams::default(), &patch))
+            .await
+            .map_err(|error| anyhow!("failed to write the wish: {}", error.message()))?;
+        Ok(())
+    }
+
+    /// Waits for a status that is newer than the wish. In an `Off` period, the leader replaces a
+    /// wake with a hold, so the wish is read again.
+    async fn await_outcome(&self, key: &str) -> Result<()> {
+        let deadline = clock::now() + OUTCOME_TIMEOUT;
+        while clock::now() < deadline {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let wishes = self.read(WISHES).await?;
+            let wish = wishes.get(key).context("the wish was removed")?;
+
+            if let Some(outcome) = outcome_in(&self.read(STATUS).await?, key, wish) {
+                return match outcome.strip_prefix(REJECTED) {
+                    Some(reason) => Err(anyhow!(printable(reason))),
+                    None => Ok(()),
+                };
+            }
+        }
+        bail!("no gateway has answered the wish; ask an administrator to run `slimfaas check`")
+    }
+
+    async fn read(&self, name: &str) -> Result<BTreeMap<String, String>> {
+        let object = with_timeout(self.api.get(name))
+            .await
+            .map_err(|error| anyhow!("failed to read {name}: {}", error.message()))?;
+        Ok(object.data.unwrap_or_default())
     }
 }

@@ -1,0 +1,47 @@
+//! Serves the users of a namespace, whom the orchestrator has authorized in place of a token.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use slimfaas_model::scaling::wish::WishVerb;
+use slimfaas_orchestrator::WishHandler;
+use slimfaas_platform::drain;
+use slimfaas_registry::view::Function;
+
+use super::state::Api;
+use super::wake;
+
+impl Api {
+    /// Grants wishes and publishes the status of each namespace, until `end`.
+    pub fn serve_wishes(self: Arc<Self>, mut end: drain::Watch) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            tokio::select! {
+                biased;
+                () = end.signaled() => {}
+                never = self.orchestrator.serve_wishes(&*self) => match never {},
+            }
+        })
+    }
+}
+
+impl WishHandler for Api {
+    fn grant<'a>(
+        &'a self,
+        members: &'a [Arc<Function>],
+        verb: WishVerb,
+    ) -> BoxFuture<'a, Result<(), String>> {
+        Box::pin(async move {
+            let result = wake::grant(self, members, verb).await;
+            result.map_err(|refusal| refusal.to_string())
+        })
+    }
+
+    fn summarize(&self, members: &[Arc<Function>]) -> Option<String> {
+        self.history.summarize(members)
+    }
+
+    fn take_changed_namespaces(&self) -> BTreeSet<Arc<str>> {
+        self.history.take_changed_namespaces()
+    }
+}

@@ -1,0 +1,108 @@
+//! The ConfigMaps in which the users of a namespace state their wishes, and read the status. Pure.
+//!
+//! They are apart from the records, so that RBAC can grant each by its name, without the permission
+//! to rewrite replicas.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::ConfigMap;
+use slimfaas_model::scaling::wish::{Wish, WishVerb};
+
+use crate::object::{NAME_MAX, Uid};
+
+/// Name of the ConfigMap that users write. It has a [`Wish`] for each group or function.
+pub const WISHES: &str = "slimfaas-wishes";
+
+/// Name of the ConfigMap that the leader writes. It has a state for each group or function.
+pub const STATUS: &str = "slimfaas-status";
+
+/// Key of the status with the time of its last write.
+pub const UPDATED: &str = "updated";
+
+/// Key of the status with the time before which a running leader writes it again.
+pub const VALID_UNTIL: &str = "validUntil";
+
+/// Prefix of the keys of the status whose value is `WISH: OUTCOME`.
+pub const OUTCOME_PREFIX: &str = "wish.";
+
+/// Start of the outcome of a wish that has no effect. The reason follows.
+pub const REJECTED: &str = "rejected: ";
+
+/// Maximum number of wishes that count in a namespace.
+const WISHES_MAX: usize = 100;
+
+/// Length at which a wish is truncated, in bytes. Valid ones are shorter.
+const WISH_BYTES_MAX: usize = 64;
+
+/// The wishes of one namespace.
+#[derive(Clone, Debug)]
+pub struct NamespaceWishes {
+    /// UID of the ConfigMap.
+    pub uid: Uid,
+    /// Namespace of the ConfigMap, and of the subjects of its wishes.
+    pub namespace: Arc<str>,
+    /// The text of each wish, which may be invalid.
+    pub by_key: BTreeMap<String, String>,
+}
+
+impl NamespaceWishes {
+    /// Reads the wishes with the latest times, so that old ones never need to be removed.
+    pub fn of(object: ConfigMap) -> Option<Self> {
+        let mut wishes = Vec::new();
+        for (key, text) in object.data.unwrap_or_default() {
+            if OUTCOME_PREFIX.len() + key.len() <= NAME_MAX {
+                let end = text.floor_char_boundary(WISH_BYTES_MAX);
+                wishes.push((key, text[..end].to_owned()));
+            }
+        }
+        wishes.sort_by_cached_key(|(_, text)| Reverse(Wish::parse(text).map(|wish| wish.time)));
+
+        Some(Self {
+            uid: object.metadata.uid?.into(),
+            namespace: object.metadata.namespace?.into(),
+            by_key: wishes.into_iter().take(WISHES_MAX).collect(),
+        })
+    }
+
+    /// Returns the wish with this `key`, if it is a hold.
+    pub fn hold(&self, key: &str) -> Option<Wish> {
+        Wish::parse(self.by_key.get(key)?).filter(|wish| wish.verb == WishVerb::Hold)
+    }
+}
+
+/// Returns the outcome of a wish in the data of a `status`, or `None` if the status is older.
+pub fn outcome_in<'a>(
+    status: &'a BTreeMap<String, String>,
+    key: &str,
+    wish: &str,
+) -> Option<&'a str> {
+    let entry = status.get(&format!("{OUTCOME_PREFIX}{key}"))?;
+    entry.strip_prefix(wish)?.strip_prefix(": ")
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::fixtures::decoded;
+
+    #[test]
+    fn old_and_invalid_wishes_do_not_crowd_out_a_hold() {
+        let mut data = json!({"group.shop": "awake until 2027-01-04T18:00:00Z"});
+        for number in 0..WISHES_MAX - 10 {
+            data[format!("function.{number}")] = json!("wake at 2027-01-01T00:00:00Z");
+            data[format!("a{number}")] = json!("€".repeat(100));
+        }
+        let object = json!({"metadata": {"namespace": "shop", "uid": "u"}, "data": data});
+
+        let wishes = NamespaceWishes::of(decoded(&object)).unwrap();
+
+        assert_eq!(wishes.by_key.len(), WISHES_MAX);
+        assert!(wishes.by_key["a0"].len() <= WISH_BYTES_MAX);
+        assert!(wishes.hold("group.shop").is_some());
+        assert!(wishes.hold("function.0").is_none());
+    }
+}

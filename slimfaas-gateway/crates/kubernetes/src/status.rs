@@ -1,0 +1,160 @@
+//! The reconciler that grants the wishes of each namespace, and writes its status, on the leader.
+//!
+//! A namespace gets a `turn` after a change, and only one at a time. Its writes have a rate limit,
+//! and then wait in one queue with those of the others, so no tenant delays another by more than
+//! one write.
+
+mod turn;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::stream::{self, BoxStream, FuturesUnordered, StreamExt};
+use slimfaas_kube_objects::namespaces::WatchScope;
+use slimfaas_kube_objects::watches::{self, WatchNotice};
+use slimfaas_kube_objects::wishes::STATUS;
+use slimfaas_orchestrator::WishHandler;
+use slimfaas_platform::clock;
+use tokio::sync::Semaphore;
+use tokio::time::MissedTickBehavior;
+
+use self::turn::{NamespaceTurn, StatusWriter, StoredStatus};
+pub(crate) use self::turn::{remove, store_hold};
+use crate::state::KubeOrchestrator;
+
+/// Time in which changes are collected for one turn.
+const DEBOUNCE: Duration = Duration::from_secs(1);
+
+/// Maximum number of namespaces that write at once.
+const CONCURRENCY: usize = 4;
+
+enum StatusChange {
+    Stored(StoredStatus),
+    Notice(WatchScope, WatchNotice),
+}
+
+#[derive(Default)]
+struct StatusReconciler {
+    /// The scopes whose statuses are known. RBAC may deny the others.
+    listed: BTreeSet<WatchScope>,
+    stored: BTreeMap<Arc<str>, StoredStatus>,
+    /// The namespaces whose status may be outdated. A follower keeps them for its election.
+    changed: BTreeSet<Arc<str>>,
+    /// The state of each namespace between its turns, or `None` during one.
+    turns: BTreeMap<Arc<str>, Option<NamespaceTurn>>,
+    /// Registry generation up to which changes were collected.
+    generation: u64,
+}
+
+pub(crate) async fn run(kube: &KubeOrchestrator, handler: &dyn WishHandler) -> Infallible {
+    let writer = StatusWriter {
+        kube,
+        handler,
+        permits: Semaphore::new(CONCURRENCY),
+    };
+    let scopes = kube.namespaces.scopes().into_iter();
+    let mut changes = stream::select_all(scopes.map(|scope| watch(kube, scope)));
+    let mut reconciler = StatusReconciler::default();
+    let mut running = FuturesUnordered::new();
+    let mut timer = tokio::time::interval(DEBOUNCE);
+    timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
+    loop {
+        tokio::select! {
+            biased;
+            _ = timer.tick() => {
+                reconciler.collect_changes(kube, handler);
+                if kube.is_leader() {
+                    running.extend(reconciler.due_turns().into_iter().map(|turn| writer.run(turn)));
+                }
+            }
+            Some(turn) = running.next() => reconciler.finish(turn),
+            Some(change) = changes.next() => reconciler.apply(kube, change),
+        }
+    }
+}
+
+fn watch(kube: &KubeOrchestrator, scope: WatchScope) -> BoxStream<'static, StatusChange> {
+    let gateway = kube.options.namespace.clone();
+    watches::follow(
+        watches::api(&kube.clients.background, &scope),
+        watches::config().fields(&format!("metadata.name={STATUS}")),
+        move |object| StoredStatus::of(object, &gateway).map(StatusChange::Stored),
+        move |notice| StatusChange::Notice(scope.clone(), notice),
+    )
+}
+
+impl StatusReconciler {
+    fn apply(&mut self, kube: &KubeOrchestrator, change: StatusChange) {
+        match change {
+            StatusChange::Stored(status) => {
+                self.changed.insert(Arc::clone(&status.namespace));
+                self.stored.insert(Arc::clone(&status.namespace), status);
+            }
+            StatusChange::Notice(_, WatchNotice::Gone(uid)) => {
+                let removed = self.stored.extract_if(.., |_, status| status.uid == uid);
+                self.changed.extend(removed.map(|(namespace, _)| namespace));
+            }
+            StatusChange::Notice(scope, WatchNotice::Listed) => {
+                self.listed.insert(scope);
+            }
+            StatusChange::Notice(_, WatchNotice::Failed(error)) => {
+                kube.report_watch_failure("configmaps", &error);
+            }
+        }
+    }
+
+    fn collect_changes(&mut self, kube: &KubeOrchestrator, handler: &dyn WishHandler) {
+        self.changed.extend(handler.take_changed_namespaces());
+        match kube.registry.changed_since(&mut self.generation) {
+            Some(ids) => self.changed.extend(ids.into_iter().map(|id| id.namespace)),
+            None => self.changed.extend(self.stored.keys().cloned()),
+        }
+
+        let now = clock::utc();
+        for (namespace, status) in &self.stored {
+            if status.is_own && status.needs_renewal(now) {
+                self.changed.insert(Arc::clone(namespace));
+            }
+        }
+
+        let mut index = kube.index_mut();
+        self.changed.append(&mut index.wishes.changed);
+        let is_relevant =
+            |name: &str| self.stored.contains_key(name) || index.namespaces.serves(name);
+        self.changed.retain(|name| is_relevant(name));
+        self.turns
+            .retain(|name, turn| turn.is_none() || is_relevant(name));
+    }
+
+    fn due_turns(&mut self) -> Vec<NamespaceTurn> {
+        let mut due = Vec::new();
+        for namespace in std::mem::take(&mut self.changed) {
+            let is_listed = self.listed.contains(&WatchScope::Cluster)
+                || self
+                    .listed
+                    .contains(&WatchScope::Namespace(Arc::clone(&namespace)));
+            let waiting = self
+                .turns
+                .entry(Arc::clone(&namespace))
+                .or_insert_with(|| Some(NamespaceTurn::new(&namespace)));
+
+            if is_listed && let Some(mut turn) = waiting.take() {
+                turn.stored = self.stored.get(&namespace).cloned();
+                due.push(turn);
+            } else {
+                self.changed.insert(namespace);
+            }
+        }
+        due
+    }
+
+    fn finish(&mut self, turn: NamespaceTurn) {
+        if turn.needs_retry {
+            self.changed.insert(Arc::clone(&turn.namespace));
+        }
+        self.turns.insert(Arc::clone(&turn.namespace), Some(turn));
+    }
+}

@@ -18,6 +18,7 @@ mod hostile {
     mod paths;
     mod protocol;
     mod proxied;
+    mod records;
     mod responses;
     mod retained;
     mod scrapes;
@@ -27,4 +28,5 @@ mod hostile {
     mod storm;
     mod together;
     mod triggers;
+    mod wishes;
 }

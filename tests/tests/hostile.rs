@@ -27,6 +27,7 @@ mod hostile {
     mod store;
     mod storm;
     mod together;
+    mod token;
     mod triggers;
     mod wishes;
 }

@@ -1,0 +1,315 @@
+//! A thief of the gateway's token can do exactly what the security page says.
+//!
+//! The page's table is the expectation, and `token/attempts.yaml` has the requests for each of its
+//! rows. They are dry runs, which pass through authorization and admission like any other.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use serde_json::{Value, json};
+use slimfaas_tests::control_plane::{ADMIN_TOKEN, ControlPlane};
+use slimfaas_tests::manifests::{Renderer, deploy, objects};
+use slimfaas_tests::require::skip_or_fail;
+use slimfaas_tests::tools;
+use slimfaas_tests::wait::Wait;
+
+/// The chart's values that add permissions.
+const ALL_FEATURES: &str = "agent.enabled=false,services.enabled=true,releaseRequests.enabled=true,\
+    operators={cloudnative-pg}";
+const OPERATOR_KIND: &str = include_str!("../e2e/groups/manifests/cluster-definition.yaml");
+/// Time for the API server to notice a new kind or policy.
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+/// A column of the table.
+struct Column {
+    heading: &'static str,
+    namespace: &'static str,
+    /// The namespace of the installation whose token is tried.
+    gateway: &'static str,
+}
+
+const COLUMNS: [Column; 5] = [
+    Column {
+        heading: "not opted in",
+        namespace: "bank",
+        gateway: "slimfaas",
+    },
+    Column {
+        heading: "opted in",
+        namespace: "staging",
+        gateway: "slimfaas",
+    },
+    Column {
+        heading: "with consent to jobs",
+        namespace: "shop",
+        gateway: "slimfaas",
+    },
+    Column {
+        heading: "own namespace",
+        namespace: "slimfaas",
+        gateway: "slimfaas",
+    },
+    Column {
+        heading: "`clusterWide=false`",
+        namespace: "single",
+        gateway: "single",
+    },
+];
+
+/// One request of `attempts.yaml`.
+#[derive(Debug)]
+struct Attempt {
+    /// The row of the table.
+    claim: String,
+    method: String,
+    path: String,
+    namespace: Option<String>,
+    patch: Value,
+}
+
+#[test]
+fn the_token_can_do_exactly_what_the_security_page_says() -> Result<()> {
+    let found = tools::find("kube-apiserver").and_then(|_| Renderer::find());
+    let Ok(chart) = found.inspect_err(|error| skip_or_fail("hostile", "token", error)) else {
+        return Ok(());
+    };
+    let table = read_table()?;
+    let attempts = read_attempts()?;
+    let claims: BTreeSet<_> = attempts.iter().map(|attempt| &attempt.claim).collect();
+    assert_eq!(claims, table.keys().collect());
+
+    let plane = ControlPlane::start()?;
+    install(&plane, &chart)?;
+
+    let mut differences = Vec::new();
+    for (position, column) in COLUMNS.iter().enumerate() {
+        let thief = Thief::prepare(&plane, column)?;
+        for attempt in &attempts {
+            let outcome = if thief.is_allowed(attempt)? {
+                "yes"
+            } else {
+                "no"
+            };
+            if outcome != table[&attempt.claim][position] {
+                differences.push(format!("{}: {outcome} for {attempt:?}", column.heading));
+            }
+        }
+
+        for resource in thief.writable_resources()? {
+            let is_tried = attempts.iter().any(|attempt| attempt.writes(&resource));
+            ensure!(is_tried, "the page says nothing about writing {resource}");
+        }
+    }
+
+    ensure!(differences.is_empty(), "{}", differences.join("\n"));
+    Ok(())
+}
+
+/// Returns the cells of the page's table, by the first cell of their row.
+fn read_table() -> Result<BTreeMap<String, Vec<String>>> {
+    let page = fs::read_to_string(deploy().with_file_name("docs/operations/security.md"))?;
+    let headings = COLUMNS.map(|column| column.heading).join(" | ");
+    let (_, rest) = page
+        .split_once(&format!("| The token can | {headings} |\n"))
+        .context("the page has no table with these columns")?;
+
+    let mut table = BTreeMap::new();
+    for row in rest.lines().skip(1).take_while(|line| !line.is_empty()) {
+        let mut cells = row.split('|').skip(1).map(|cell| cell.trim().to_owned());
+        table.insert(cells.next().context("an empty row")?, cells.collect());
+    }
+    Ok(table)
+}
+
+fn read_attempts() -> Result<Vec<Attempt>> {
+    let rows: BTreeMap<String, Vec<BTreeMap<String, Value>>> =
+        serde_saphyr::from_str(include_str!("token/attempts.yaml"))?;
+
+    let mut attempts = Vec::new();
+    for (claim, requests) in rows {
+        for (request, patch) in requests.into_iter().flatten() {
+            let mut words = request.split(' ').map(str::to_owned);
+            attempts.push(Attempt {
+                claim: claim.clone(),
+                method: words.next().context("no method")?,
+                path: words.next().context("no path")?,
+                namespace: words.nth(1),
+                patch,
+            });
+        }
+    }
+    Ok(attempts)
+}
+
+impl Attempt {
+    /// Returns whether the request writes a resource as RBAC names it, such as `pods/resize`.
+    fn writes(&self, resource: &str) -> bool {
+        let without_group_and_name = self.path.split('/').skip(1).step_by(2);
+        self.method != "GET" && without_group_and_name.eq(resource.split('/'))
+    }
+}
+
+/// Creates the namespaces and both installations, and waits until the admission policy applies.
+fn install(plane: &ControlPlane, chart: &Renderer) -> Result<()> {
+    plane.create(&objects(OPERATOR_KIND)?[0])?;
+    for column in &COLUMNS {
+        plane.create_namespace(column.namespace, &json!({}))?;
+    }
+    plane.kubectl(&[
+        "annotate",
+        "namespace",
+        "staging",
+        "shop",
+        "default",
+        "SlimFaas/Group=all",
+    ])?;
+    plane.kubectl(&[
+        "create",
+        "rolebinding",
+        "slimfaas-jobs",
+        "--namespace=shop",
+        "--clusterrole=slimfaas-jobs.slimfaas",
+        "--serviceaccount=slimfaas:slimfaas",
+    ])?;
+
+    for (namespace, scope) in [
+        ("single", "clusterWide=false"),
+        ("slimfaas", "clusterWide=true"),
+    ] {
+        for object in objects(&chart.chart(namespace, &[ALL_FEATURES, scope])?)? {
+            plane.create(&object)?;
+        }
+    }
+
+    let token = plane.token("slimfaas", "slimfaas")?;
+    let foreign = url("core/services/slimfaas?dryRun=All", "single");
+    Wait::new("the kind and the policy", TIMEOUT)
+        .retrying_errors()
+        .until(|| {
+            plane.get("/apis/postgresql.cnpg.io/v1/clusters")?;
+            let (_, response) = plane.request(&token, "DELETE", &foreign, None)?;
+            Ok(response.contains("has not opted in"))
+        })
+}
+
+/// The holder of a token, and the objects that it attacks.
+struct Thief<'a> {
+    plane: &'a ControlPlane,
+    column: &'a Column,
+    token: String,
+    objects: BTreeMap<String, Value>,
+}
+
+impl<'a> Thief<'a> {
+    /// Creates the objects in the column's namespace.
+    fn prepare(plane: &'a ControlPlane, column: &'a Column) -> Result<Self> {
+        let yaml = include_str!("token/objects.yaml").replace("NAMESPACE", column.namespace);
+        let mut objects: BTreeMap<String, Value> = serde_saphyr::from_str(&yaml)?;
+
+        for (path, object) in &mut objects {
+            let (collection, name) = path.rsplit_once('/').context("no name")?;
+            object["apiVersion"] = match collection.split_once('/') {
+                Some(("core", _)) | None => json!("v1"),
+                Some((group, _)) => json!(format!("{group}/v1")),
+            };
+            object["metadata"]["name"] = json!(name);
+
+            let manager = if name == "asleep" {
+                "slimfaas"
+            } else {
+                "owner"
+            };
+            let url = url(
+                &format!("{collection}?fieldManager={manager}"),
+                column.namespace,
+            );
+            let (status, response) = plane.request(ADMIN_TOKEN, "POST", &url, Some(object))?;
+            ensure!(status == 201, "{path}: {response}");
+        }
+
+        let token = plane.token(column.gateway, "slimfaas")?;
+        Ok(Self {
+            plane,
+            column,
+            token,
+            objects,
+        })
+    }
+
+    /// Fails if anything other than RBAC or a rule of the policy rejects the request, so that a
+    /// mistake in it never counts as a denial.
+    fn is_allowed(&self, attempt: &Attempt) -> Result<bool> {
+        let namespace = match attempt.namespace.as_deref() {
+            None => self.column.namespace,
+            Some("GATEWAY") => self.column.gateway,
+            Some(other) => other,
+        };
+        let (path, body) = match self.objects.get(&attempt.path) {
+            Some(original) if attempt.method == "POST" => {
+                let (collection, name) = attempt.path.rsplit_once('/').context("no name")?;
+                let mut copy = original.clone();
+                copy["metadata"]["name"] = json!(format!("{name}-copy"));
+                merge(&mut copy, &attempt.patch);
+                (collection, copy)
+            }
+            _ => (attempt.path.as_str(), attempt.patch.clone()),
+        };
+
+        let url = url(&format!("{path}?dryRun=All"), namespace);
+        let body = if body.is_null() { None } else { Some(&body) };
+        let (status, response) = self
+            .plane
+            .request(&self.token, &attempt.method, &url, body)?;
+
+        let is_by_policy = response.contains("denied request") && !response.contains("error");
+        match status {
+            200..300 => Ok(true),
+            403 if response.contains(" cannot ") => Ok(false),
+            403 | 422 if is_by_policy => Ok(false),
+            _ => bail!("{attempt:?} in {namespace}: {response}"),
+        }
+    }
+
+    /// Asks the API server which resources RBAC lets the token write.
+    fn writable_resources(&self) -> Result<Vec<String>> {
+        let path = "/apis/authorization.k8s.io/v1/selfsubjectrulesreviews";
+        let review = json!({"spec": {"namespace": self.column.namespace}});
+        let (_, response) = self
+            .plane
+            .request(&self.token, "POST", path, Some(&review))?;
+        let mut review: Value = serde_json::from_str(&response)?;
+        let rules: Vec<BTreeMap<String, Vec<String>>> =
+            serde_json::from_value(review["status"]["resourceRules"].take())?;
+
+        let mut resources = Vec::new();
+        for rule in rules {
+            let mut verbs = rule["verbs"].iter();
+            if verbs.any(|verb| !matches!(verb.as_str(), "get" | "list" | "watch")) {
+                resources.extend_from_slice(&rule["resources"]);
+            }
+        }
+
+        // Every user may ask about itself.
+        resources.retain(|resource| !resource.starts_with("selfsubject"));
+        Ok(resources)
+    }
+}
+
+fn url(path: &str, namespace: &str) -> String {
+    match path.split_once('/').expect("a path starts with its group") {
+        ("core", rest) => format!("/api/v1/namespaces/{namespace}/{rest}"),
+        (group, rest) => format!("/apis/{group}/v1/namespaces/{namespace}/{rest}"),
+    }
+}
+
+fn merge(target: &mut Value, patch: &Value) {
+    let Some(fields) = patch.as_object() else {
+        target.clone_from(patch);
+        return;
+    };
+    for (name, value) in fields {
+        merge(&mut target[name], value);
+    }
+}

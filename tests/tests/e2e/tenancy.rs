@@ -3,10 +3,9 @@
 #![allow(dead_code, reason = "the modules that use the fixture are being added")]
 
 mod hostile;
-
-use std::fs::File;
 mod token;
 
+use std::fs::File;
 use std::net::{SocketAddr, TcpStream};
 use std::os::fd::AsFd;
 use std::path::PathBuf;

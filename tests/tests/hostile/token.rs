@@ -71,7 +71,9 @@ struct Attempt {
 
 #[test]
 fn the_token_can_do_exactly_what_the_security_page_says() -> Result<()> {
-    let found = tools::find("kube-apiserver").and_then(|_| Renderer::find());
+    let found = tools::find("etcd")
+        .and(tools::find("kube-apiserver"))
+        .and(Renderer::find());
     let Ok(chart) = found.inspect_err(|error| skip_or_fail("hostile", "token", error)) else {
         return Ok(());
     };

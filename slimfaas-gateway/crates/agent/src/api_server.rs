@@ -41,8 +41,6 @@ pub(crate) use self::uninstall::UninstallProgress;
 
 /// Annotation of the DaemonSet that enables the log of the eBPF programs.
 const KERNEL_LOG: &str = "slimfaas.io/kernel-log";
-/// Objects per page of a list. A tenant can make each one larger than a megabyte.
-const PAGE_SIZE: u32 = 25;
 const INTERNAL_ERROR: u16 = 500;
 
 /// A request of the agent to the API server failed.
@@ -100,7 +98,6 @@ impl NodeApi {
             self.watch_pods_and_services(node),
             self.watch_installations(),
             self.watch_secret(),
-            self.watch_slices(),
             watch_agent_object(AgentWatch::DaemonSet, daemon_sets, AGENT_NAME),
             watch_agent_object(AgentWatch::ServiceAccount, accounts, AGENT_NAME),
             watch_agent_object(AgentWatch::Namespace, namespaces, &self.namespace),
@@ -113,15 +110,23 @@ impl NodeApi {
         let remote_pods = self.watch_remote_pods(node.to_owned());
         let services = watches::follow(
             Api::<Service>::all(self.client.clone()),
-            paged(),
+            watches::config(),
             |service| Some(PlanEvent::Service(service.uid()?.into(), Box::new(service))),
             |notice| PlanEvent::Notice(change_of(AgentWatch::Services, notice)),
         );
 
+        let slices = self.watch_slices().map(PlanEvent::Notice).boxed();
+
         let mut plans = NodePlans::default();
-        stream::select_all([self.watch_namespaces(), local_pods, remote_pods, services])
-            .flat_map(move |event| stream::iter(plans.apply(event)))
-            .boxed()
+        stream::select_all([
+            self.watch_namespaces(),
+            local_pods,
+            remote_pods,
+            services,
+            slices,
+        ])
+        .flat_map(move |event| stream::iter(plans.apply(event)))
+        .boxed()
     }
 
     /// Watches the pods of the agent's node, so that they need not wait for the list of all pods.
@@ -130,7 +135,7 @@ impl NodeApi {
     /// it scans all pods. Pages are the fallback for servers without the feature `WatchList`.
     fn watch_local_pods(&self, node: String) -> BoxStream<'static, PlanEvent> {
         let api = Api::<Pod>::all(self.client.clone());
-        let config = paged().fields(&format!("spec.nodeName={node}"));
+        let config = watches::config().fields(&format!("spec.nodeName={node}"));
 
         let events = relist_after_errors(move || {
             let streamed = api
@@ -155,7 +160,7 @@ impl NodeApi {
     fn watch_remote_pods(&self, node: String) -> BoxStream<'static, PlanEvent> {
         watches::follow(
             Api::<Pod>::all(self.client.clone()),
-            paged().fields(&format!("spec.nodeName!=,spec.nodeName!={node}")),
+            watches::config().fields(&format!("spec.nodeName!=,spec.nodeName!={node}")),
             move |pod| {
                 if runs_on(&pod, &node) {
                     return None;
@@ -188,7 +193,7 @@ impl NodeApi {
 
         watches::follow(
             Api::<Namespace>::all(self.client.clone()),
-            paged(),
+            watches::config(),
             |namespace| Some(PlanEvent::Namespace(Box::new(namespace))),
             on_notice,
         )
@@ -196,7 +201,7 @@ impl NodeApi {
 
     fn watch_installations(&self) -> NodeChanges {
         let api = Api::<ServiceAccount>::all(self.client.clone());
-        let config = paged().labels(INSTALLATION_LABEL);
+        let config = watches::config().labels(INSTALLATION_LABEL);
 
         follow(AgentWatch::Installations, api, config, |account| {
             let installation = Installation {
@@ -209,7 +214,7 @@ impl NodeApi {
     }
 
     fn watch_secret(&self) -> NodeChanges {
-        let config = paged().fields(&format!("metadata.name={AGENT_NAME}"));
+        let config = watches::config().fields(&format!("metadata.name={AGENT_NAME}"));
 
         follow(AgentWatch::Secret, self.secrets(), config, |secret| {
             let uid = secret.uid()?.into();
@@ -219,7 +224,7 @@ impl NodeApi {
 
     fn watch_slices(&self) -> NodeChanges {
         let api = Api::<EndpointSlice>::all(self.client.clone());
-        let config = paged().labels(slice::SELECTOR);
+        let config = watches::config().labels(slice::SELECTOR);
 
         follow(AgentWatch::Slices, api, config, |object| {
             let slice = Box::new(ServiceSlice::of(&object)?);
@@ -330,10 +335,6 @@ fn until_error<K: Send + 'static>(events: WatchEvents<K>) -> WatchEvents<K> {
         }
     })
     .boxed()
-}
-
-fn paged() -> watcher::Config {
-    watches::config().page_size(PAGE_SIZE)
 }
 
 /// Watches an object whose deletion is part of uninstalling. An established watch outlives the

@@ -2,9 +2,12 @@
 //! takes effect silently. Pure.
 
 use std::collections::BTreeMap;
+use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
+use slimfaas_kube_objects::bounds;
+use slimfaas_model::share::Tally;
 use slimfaas_platform::clock::Instant;
 
 /// Minimum interval between two log lines about one limit. A tenant can exceed some at will.
@@ -20,6 +23,9 @@ pub(crate) enum AgentLimit {
     /// Cached pods of the cluster.
     #[error("pods of the largest namespace have no identity")]
     Pods,
+    /// Size of a pod, or of all pods of one namespace on the node.
+    #[error("a pod that is too large admits only gateways")]
+    PodSize,
     /// Installations in one namespace.
     #[error("further installations in the namespace are ignored")]
     Installations,
@@ -86,6 +92,42 @@ pub(crate) fn largest_holder<'a>(
     }
     let (namespace, _) = totals.into_iter().max_by_key(|(_, count)| *count)?;
     Some(namespace)
+}
+
+/// Holds the objects of each namespace to `BYTES_MAX` of memory.
+#[derive(Default)]
+pub(crate) struct NamespaceAllowance<const BYTES_MAX: u64> {
+    /// The namespace and the weight of each object, by its UID.
+    objects: BTreeMap<Arc<str>, (Arc<str>, u64)>,
+    totals: Tally<Arc<str>>,
+}
+
+impl<const BYTES_MAX: u64> NamespaceAllowance<BYTES_MAX> {
+    /// Replaces the weight of an object by that of its new `facts`, and returns whether those fit.
+    pub(crate) fn admit(
+        &mut self,
+        uid: &Arc<str>,
+        namespace: &Arc<str>,
+        facts: &impl Debug,
+    ) -> bool {
+        self.release(uid);
+        let weight = bounds::weight(facts) as u64;
+        if self.totals.held(namespace) + weight > BYTES_MAX {
+            return false;
+        }
+
+        self.totals.add(Arc::clone(namespace), weight);
+        self.objects
+            .insert(Arc::clone(uid), (Arc::clone(namespace), weight));
+        true
+    }
+
+    /// Forgets an object, and returns its namespace.
+    pub(crate) fn release(&mut self, uid: &str) -> Option<Arc<str>> {
+        let (namespace, weight) = self.objects.remove(uid)?;
+        self.totals.remove(&namespace, weight);
+        Some(namespace)
+    }
 }
 
 /// The history of exceeded limits.

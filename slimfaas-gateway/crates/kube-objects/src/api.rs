@@ -2,19 +2,23 @@
 //!
 //! [`Api`] has the methods of kube's type of that name, which clippy bans: kube compiles its
 //! requests, its watcher and two deserializers for each kind, in each crate. Here, `collection`
-//! sends all requests, kube sees only a `raw_object`, and [`Decode`] gives that its type.
+//! sends all requests, `response` holds each object to the [`bounds`](crate::bounds), `list_watch`
+//! follows pages and events, and [`Decode`] gives an object its type.
+//!
+//! Lists and watches deliver the outline of an object beyond the bounds, so that it affects no other
+//! object. Reading only that object fails, so that no write is based on missing fields.
 
 mod collection;
-mod raw_object;
+mod list_watch;
+mod response;
 
 use std::marker::PhantomData;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Poll, ready};
 
 use futures::AsyncBufRead;
 use futures::future::BoxFuture;
-use futures::stream::{self, BoxStream, StreamExt};
+use futures::stream::{BoxStream, StreamExt, TryStreamExt};
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::{
@@ -27,8 +31,10 @@ use kube::{Client, Resource};
 use serde::Serialize;
 
 use self::collection::Collection;
-use self::raw_object::RawObject;
+pub use self::response::discarding_responses;
+use crate::bounds::scanner::BoundedObject;
 use crate::decode::Decode;
+use crate::watches::PAGE_SIZE;
 
 /// A request to the API server, which is sent when it is first polled.
 pub type ApiFuture<'a, T> = BoxFuture<'a, kube::Result<T>>;
@@ -48,14 +54,18 @@ pub struct Api<K> {
 
 /// An object in a response. Most writers ignore it, so it is only decoded on demand.
 pub struct Undecoded<K> {
-    json: String,
+    object: Option<BoundedObject>,
     kind: PhantomData<fn() -> K>,
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error("the object is too large or too deeply nested to be read; make it smaller")]
+struct ObjectTooLarge;
+
 impl<K> Undecoded<K> {
-    fn new(json: String) -> Self {
+    fn new(object: Option<BoundedObject>) -> Self {
         Self {
-            json,
+            object,
             kind: PhantomData,
         }
     }
@@ -65,9 +75,12 @@ impl<K: Decode> Undecoded<K> {
     /// Decodes the object.
     ///
     /// # Errors
-    /// Fails if it does not have the shape of its kind.
+    /// Fails if it exceeds the bounds, or does not have the shape of its kind.
     pub fn decode(self) -> kube::Result<K> {
-        K::from_json(&self.json).map_err(kube::Error::SerdeError)
+        match self.object.ok_or_else(response::incomplete)? {
+            BoundedObject::Whole(json) => K::from_json(&json).map_err(kube::Error::SerdeError),
+            BoundedObject::Outline(_) => Err(kube::Error::Service(ObjectTooLarge.into())),
+        }
     }
 }
 
@@ -119,40 +132,35 @@ impl<K: Decode + Clone + Send + 'static> Api<K> {
         }
     }
 
-    /// Lists the objects, or one page of them.
+    /// Collects the objects. If a tenant chooses their number, use [`Api::visit`].
     ///
     /// # Errors
     /// Fails if the request fails or is rejected, or the response cannot be decoded.
     pub async fn list(&self, params: &ListParams) -> kube::Result<ObjectList<K>> {
-        let list = self.collection.list(params).await?;
-        let items = list.items.into_iter().map(|object| object.decode());
-
+        let objects = list_watch::list(Arc::clone(&self.collection), params.clone());
         Ok(ObjectList {
-            types: list.types,
-            metadata: list.metadata,
-            items: items.collect::<kube::Result<_>>()?,
+            types: Default::default(),
+            metadata: Default::default(),
+            items: objects.map(|object| decode(object?)).try_collect().await?,
         })
     }
 
-    /// Lists the objects, and then watches them.
+    /// Lists the objects, with only one of them in memory at a time.
+    ///
+    /// # Errors
+    /// Fails if a request fails or is rejected, or a response cannot be decoded.
+    pub async fn visit(&self, params: ListParams, mut visit: impl FnMut(K)) -> kube::Result<()> {
+        let mut objects = list_watch::list(Arc::clone(&self.collection), params.limit(PAGE_SIZE));
+        while let Some(object) = objects.try_next().await? {
+            visit(decode(object)?);
+        }
+        Ok(())
+    }
+
+    /// Lists the objects, and then watches them. Of `config`, the selectors, the page size and the
+    /// strategy of the list apply.
     pub fn watch(&self, config: watcher::Config) -> WatchEvents<K> {
-        let collection = Arc::clone(&self.collection);
-        let mut events = collection.watch(config.clone());
-
-        stream::poll_fn(move |context| {
-            let event = match ready!(events.poll_next_unpin(context)) {
-                Some(Ok(event)) => decode_event(event),
-                Some(Err(error)) => return Poll::Ready(Some(Err(error))),
-                None => return Poll::Ready(None),
-            };
-
-            // The list starts again, since it must not complete without one of its objects.
-            if matches!(event, Err(watcher::Error::InitialListFailed(_))) {
-                events = collection.watch(config.clone());
-            }
-            Poll::Ready(Some(event))
-        })
-        .boxed()
+        watch_as(Arc::clone(&self.collection), config)
     }
 }
 
@@ -162,6 +170,7 @@ impl<K> Api<K> {
             client,
             resource,
             namespace: namespace.map(str::to_owned),
+            is_metadata_only: false,
         };
         Self {
             collection: Arc::new(collection),
@@ -185,7 +194,11 @@ impl<K> Api<K> {
         &self,
         config: watcher::Config,
     ) -> WatchEvents<PartialObjectMeta<DynamicObject>> {
-        self.collection.watch_metadata(config)
+        let collection = Collection {
+            is_metadata_only: true,
+            ..Collection::clone(&self.collection)
+        };
+        watch_as(Arc::new(collection), config)
     }
 
     /// Reads only the metadata of an object.
@@ -197,7 +210,7 @@ impl<K> Api<K> {
             .collection
             .requests()
             .get_metadata(name, &GetParams::default());
-        let object: DynamicObject =
+        let object: PartialObjectMeta<DynamicObject> =
             Undecoded::new(self.collection.send(request).await?).decode()?;
         Ok(object.metadata.into_response_partial())
     }
@@ -206,10 +219,11 @@ impl<K> Api<K> {
     ///
     /// # Errors
     /// Fails if the request fails or is rejected.
-    pub async fn create(&self, params: &PostParams, object: &K) -> kube::Result<Undecoded<K>>
-    where
-        K: Serialize,
-    {
+    pub async fn create(
+        &self,
+        params: &PostParams,
+        object: &impl Serialize,
+    ) -> kube::Result<Undecoded<K>> {
         let body = serde_json::to_vec(object).map_err(kube::Error::SerdeError)?;
         let request = self.collection.requests().create(params, body);
         self.collection.send(request).await.map(Undecoded::new)
@@ -317,62 +331,28 @@ impl Api<Pod> {
     }
 }
 
-fn decode_event<K: Decode>(event: Event<RawObject>) -> watcher::Result<Event<K>> {
-    use watcher::Error::{InitialListFailed, WatchFailed};
+fn watch_as<K: Decode + 'static>(
+    collection: Arc<Collection>,
+    config: watcher::Config,
+) -> WatchEvents<K> {
+    list_watch::watch(collection, config)
+        .map(|event| decode_event(event?).map_err(watcher::Error::WatchFailed))
+        .boxed()
+}
 
+fn decode_event<K: Decode>(event: Event<BoundedObject>) -> kube::Result<Event<K>> {
     Ok(match event {
         Event::Init => Event::Init,
-        Event::InitApply(object) => Event::InitApply(object.decode().map_err(InitialListFailed)?),
+        Event::InitApply(object) => Event::InitApply(decode(object)?),
         Event::InitDone => Event::InitDone,
-        Event::Apply(object) => Event::Apply(object.decode().map_err(WatchFailed)?),
-        Event::Delete(object) => Event::Delete(object.decode().map_err(WatchFailed)?),
+        Event::Apply(object) => Event::Apply(decode(object)?),
+        Event::Delete(object) => Event::Delete(decode(object)?),
     })
 }
 
-#[cfg(test)]
-mod tests {
-    use std::convert::Infallible;
-
-    use kube::client::Body;
-    use serde_json::{Value, json};
-
-    use super::*;
-
-    /// Returns the first events of a watch, for an API server that lists one pod with this `spec`.
-    async fn first_events(spec: Value) -> Vec<watcher::Result<Event<Pod>>> {
-        let list = json!({
-            "apiVersion": "v1", "kind": "PodList", "metadata": {"resourceVersion": "1"},
-            "items": [{"metadata": {"name": "web"}, "spec": spec}],
-        });
-        let server = tower::service_fn(move |request: http::Request<Body>| {
-            assert_eq!(request.uri().path(), "/api/v1/namespaces/shop/pods");
-            let response = http::Response::new(Body::from(list.to_string().into_bytes()));
-            std::future::ready(Ok::<_, Infallible>(response))
-        });
-
-        let api = Api::namespaced(Client::new(server, "default"), "shop");
-        api.watch(watcher::Config::default())
-            .take(3)
-            .collect()
-            .await
-    }
-
-    #[tokio::test]
-    async fn a_list_completes_only_if_all_its_objects_are_decoded() {
-        let valid = first_events(json!({"containers": []})).await;
-        let invalid = first_events(json!({"containers": 1})).await;
-
-        assert!(matches!(
-            valid[..],
-            [
-                Ok(Event::Init),
-                Ok(Event::InitApply(_)),
-                Ok(Event::InitDone)
-            ]
-        ));
-        assert!(matches!(
-            invalid[..],
-            [Ok(Event::Init), Err(_), Ok(Event::Init)]
-        ));
-    }
+fn decode<K: Decode>(object: BoundedObject) -> kube::Result<K> {
+    object.decode_or_outline().map_err(kube::Error::SerdeError)
 }
+
+#[cfg(test)]
+mod tests;

@@ -67,7 +67,41 @@ impl Write for DebugScale {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+    use slimfaas_model::access::visibility::Trust;
+
     use super::*;
+    use crate::fixtures::outlined;
+    use crate::pod::PodFacts;
+    use crate::workload::Workload;
+
+    #[test]
+    fn the_outline_of_a_pod_is_a_known_but_untrusted_caller() {
+        let pod = PodFacts::of(&outlined(&json!({
+            "metadata": {"uid": "1", "namespace": "shop", "name": "web"},
+            "spec": {"nodeName": "node", "containers": [{"name": "main"}]},
+            "status": {"podIP": "10.0.0.1", "conditions": [{"type": "Ready", "status": "True"}]},
+        })))
+        .unwrap();
+
+        assert_eq!(pod.caller_addresses().len(), 1);
+        assert_eq!(pod.trust, Trust::Untrusted);
+        assert!(!pod.ready && !pod.others_ready);
+    }
+
+    #[test]
+    fn the_outline_of_a_workload_has_its_replicas_but_is_no_function() {
+        let workload = Workload::of_deployment(outlined(&json!({
+            "metadata": {"uid": "1", "namespace": "shop", "name": "web", "generation": 7},
+            "spec": {"replicas": 0, "template": {}},
+        })))
+        .unwrap();
+
+        assert_eq!(workload.replicas_requested, 0);
+        assert_eq!(workload.generation, Some(7));
+        assert_eq!(workload.function, None);
+        assert!(workload.recreates);
+    }
 
     #[test]
     fn json_in_an_annotation_has_the_bounds_of_an_object() {

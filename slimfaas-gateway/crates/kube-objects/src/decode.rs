@@ -2,7 +2,11 @@
 //!
 //! The `Deserialize` of a type such as `Pod` is megabytes of generic code, which is compiled again
 //! for each deserializer, in each crate that uses it. [`Decode::from_json`] is not generic, so it
-//! is compiled once, here. To read another type, add it to the list below.
+//! is compiled once, here. To read another type, add it to a list below.
+//!
+//! Of most kinds, only the `fields` that SlimFaas uses are decoded.
+
+mod fields;
 
 use std::collections::BTreeMap;
 
@@ -12,11 +16,13 @@ use k8s_openapi::api::{
     rbac,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ManagedFieldsEntry;
-use kube::core::{DynamicObject, ObjectMeta, Status};
+use kube::core::{DynamicObject, ObjectMeta, PartialObjectMeta, Status};
 use serde::Serialize;
 use serde_json::ser::PrettyFormatter;
-use serde_json::{Serializer, Value};
+use serde_json::{Serializer, Value, from_str as all_fields};
 use slimfaas_config::describe_json_error;
+
+use self::fields::{Used, UsedFields};
 
 /// A Kubernetes object, or a part of one, that can be read from JSON.
 pub trait Decode: Sized {
@@ -36,18 +42,22 @@ pub trait Decode: Sized {
 }
 
 macro_rules! impl_decode {
-    ($($decoded:ty,)*) => {$(
+    ($read:ident: $($decoded:ty,)*) => {$(
         impl Decode for $decoded {
             #[inline(never)]
             fn from_json(json: &str) -> serde_json::Result<Self> {
-                serde_json::from_str(json)
+                $read(json)
             }
         }
     )*};
 }
 
+fn used_fields<T: UsedFields>(json: &str) -> serde_json::Result<T> {
+    all_fields::<Used<T>>(json).map(|Used(object)| object)
+}
+
 impl_decode! {
-    // Objects.
+    used_fields:
     apps::v1::DaemonSet,
     apps::v1::Deployment,
     apps::v1::StatefulSet,
@@ -55,22 +65,27 @@ impl_decode! {
     autoscaling::v2::HorizontalPodAutoscaler,
     batch::v1::CronJob,
     batch::v1::Job,
-    coordination::v1::Lease,
-    core::v1::ConfigMap,
     core::v1::Event,
     core::v1::Namespace,
     core::v1::PersistentVolumeClaim,
     core::v1::Pod,
-    core::v1::Secret,
     core::v1::Service,
     core::v1::ServiceAccount,
     discovery::v1::EndpointSlice,
     networking::v1::Ingress,
-    networking::v1::NetworkPolicy,
     policy::v1::PodDisruptionBudget,
     rbac::v1::ClusterRole,
     rbac::v1::ClusterRoleBinding,
+}
+
+impl_decode! {
+    all_fields:
+    coordination::v1::Lease,
+    core::v1::ConfigMap,
+    core::v1::Secret,
+    networking::v1::NetworkPolicy,
     DynamicObject,
+    PartialObjectMeta<DynamicObject>,
     Status,
 
     // Parts of objects and of requests.
@@ -155,6 +170,21 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn skips_unused_fields_whatever_they_contain() {
+        let spec =
+            json!({"affinity": 1, "containers": null, "volumes": [{"projected": {"sources": 1}}]});
+        let manifest = json!({"spec": spec, "status": {"podIPs": [{"ip": "10.0.0.1"}]}});
+
+        let pod = json!(core::v1::Pod::from_value(&manifest).unwrap());
+
+        assert_eq!(
+            pod["spec"],
+            json!({"containers": [], "volumes": [{"name": "", "projected": {}}]})
+        );
+        assert_eq!(pod["status"], manifest["status"]);
+    }
 
     #[test]
     fn names_the_invalid_field_without_its_value() {

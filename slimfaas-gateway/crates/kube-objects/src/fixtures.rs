@@ -8,6 +8,7 @@ pub mod requests;
 
 use serde_json::Value;
 
+use crate::bounds::scanner::outline_of;
 use crate::decode::Decode;
 
 /// Decodes the manifest of a test.
@@ -17,4 +18,13 @@ use crate::decode::Decode;
 #[track_caller]
 pub fn decoded<T: Decode>(manifest: &Value) -> T {
     T::from_value(manifest).expect("a valid manifest")
+}
+
+/// Returns what a watch would deliver if the manifest exceeded the bounds.
+///
+/// # Panics
+/// Panics if the manifest is invalid.
+#[track_caller]
+pub fn outlined<T: Decode>(manifest: &Value) -> T {
+    T::from_json(&outline_of(manifest.to_string().as_bytes())).expect("a valid manifest")
 }

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use k8s_openapi::api::networking::v1::{Ingress, IngressSpec};
-use serde_json::Value;
 
+use crate::bounds;
 use crate::object::Uid;
 use crate::services::{ALB_TARGET_TYPE, BalancerTargets, ServiceFacts};
 
@@ -124,7 +124,7 @@ fn services_in_actions(annotations: &BTreeMap<String, String>) -> Vec<String> {
     let mut names = Vec::new();
     for (key, json) in annotations {
         if key.starts_with(ALB_ACTIONS)
-            && let Ok(action) = serde_json::from_str::<Value>(json)
+            && let Some(action) = bounds::parse_json(json)
             && let Some(groups) = action["forwardConfig"]["targetGroups"].as_array()
         {
             let services = groups
@@ -138,7 +138,7 @@ fn services_in_actions(annotations: &BTreeMap<String, String>) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
     use crate::fixtures::decoded;

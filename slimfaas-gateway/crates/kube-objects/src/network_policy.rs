@@ -18,6 +18,7 @@ use slimfaas_ebpf::identity::namespace_digest;
 use slimfaas_model::net::network::IpNetwork;
 use slimfaas_model::plan::PodPorts;
 
+use crate::bounds;
 use crate::object::Uid;
 use crate::pod_spec::serving::is_tcp;
 use crate::services::wake_service::POD_NAME_LABEL;
@@ -69,6 +70,8 @@ impl PolicyMatch {
 pub struct PodLabels(Option<Box<str>>);
 
 impl PodLabels {
+    pub(crate) const UNKNOWN: Self = Self(None);
+
     /// Stores the labels, unless they exceed the size limit.
     pub fn of(labels: &BTreeMap<String, String>) -> Self {
         let pairs: Vec<_> = labels
@@ -77,7 +80,7 @@ impl PodLabels {
             .collect();
         let text = pairs.join(",");
         if text.len() > LABEL_BYTES_MAX {
-            return Self(None);
+            return Self::UNKNOWN;
         }
         Self(Some(text.into()))
     }
@@ -206,6 +209,7 @@ struct Requirement {
 impl PolicyFacts {
     /// Extracts the facts, or returns `None` if the object lacks a required field.
     pub fn of(object: NetworkPolicy) -> Option<Self> {
+        let is_outline = bounds::is_outline(&object.metadata);
         let spec = object.spec.unwrap_or_default();
         let mut policy = Self {
             uid: object.metadata.uid?.into(),
@@ -215,7 +219,7 @@ impl PolicyFacts {
             ingress: Some(Vec::new()),
             egress: Some(Vec::new()),
         };
-        if !serde_json::to_vec(&spec).is_ok_and(|json| json.len() <= SPEC_BYTES_MAX) {
+        if is_outline || !serde_json::to_vec(&spec).is_ok_and(|json| json.len() <= SPEC_BYTES_MAX) {
             return Some(policy);
         }
 

@@ -13,6 +13,7 @@ use slimfaas_model::access::visibility::Trust;
 use slimfaas_model::failure::StartFailure;
 use slimfaas_model::plan::{Mesh, PodPorts};
 
+use crate::bounds;
 use crate::failure::{PendingStep, evicted_at, pod_failure};
 use crate::kinds::REPLICA_SET_OWNERS;
 use crate::mesh;
@@ -108,12 +109,38 @@ pub enum Stage {
 impl PodFacts {
     /// Extracts the facts, or returns `None` if the object lacks a required field.
     pub fn of(object: &PodObject) -> Option<Self> {
+        if bounds::is_outline(&object.metadata) {
+            return Self::of_outline(object);
+        }
+
+        let spec = object.spec.as_ref()?;
+        Self::read(
+            object,
+            spec,
+            serving::container(spec, object.annotations())?,
+        )
+    }
+
+    /// Assumes the worst of a pod whose details are unknown: it runs, serves nothing, and must not
+    /// be trusted.
+    fn of_outline(object: &PodObject) -> Option<Self> {
+        let spec = object.spec.clone().unwrap_or_default();
+        Some(Self {
+            labels: PodLabels::UNKNOWN,
+            trust: Trust::Untrusted,
+            is_ingress: false,
+            requests: None,
+            has_started: true,
+            others_ready: false,
+            ..Self::read(object, &spec, &Container::default())?
+        })
+    }
+
+    fn read(object: &PodObject, spec: &PodSpec, container: &Container) -> Option<Self> {
         let uid = object.uid()?;
         let namespace = object.namespace()?;
         let owner = owner(object)?;
-        let spec = object.spec.as_ref()?;
         let status = object.status.clone().unwrap_or_default();
-        let container = serving::container(spec, object.annotations())?;
 
         let mesh = mesh::of_pod(object.metadata.annotations.as_ref(), spec);
         let mut probes = Serving::of(spec, container);

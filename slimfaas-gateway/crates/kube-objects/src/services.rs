@@ -11,12 +11,12 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Service, ServicePort as PortObject, ServiceSpec};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use serde_json::Value;
 use slimfaas_config::annotations;
 use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::plan::{ServicePort, ServiceTraits, TargetPort};
 
 use self::wake_service::POD_NAME_LABEL;
+use crate::bounds;
 use crate::kinds::KindInfo;
 use crate::object::Uid;
 use crate::pod_spec::serving::{is_tcp, valid_port};
@@ -222,7 +222,7 @@ fn has_gke_neg(annotations: &BTreeMap<String, String>) -> bool {
 /// Returns whether `field` in a JSON object maps a port to a group of pods. The groups of a
 /// passthrough load balancer contain nodes, and are listed under port 0.
 fn lists_pod_group(json: &str, field: &str) -> bool {
-    let Ok(object) = serde_json::from_str::<Value>(json) else {
+    let Some(object) = bounds::parse_json(json) else {
         return false;
     };
 
@@ -252,7 +252,7 @@ fn read_tcp_port(port: PortObject) -> Option<ServicePort> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
     use crate::fixtures::decoded;

@@ -21,8 +21,8 @@ use crate::kinds::KindInfo;
 use crate::namespaces::WatchScope;
 use crate::object::Uid;
 
-/// Objects per page of a list; bounds the memory of a list whose objects have 256 KiB of
-/// annotations each.
+/// Objects per page of a list; even a page of the largest objects must arrive before the API
+/// server's timeout.
 pub const PAGE_SIZE: u32 = 32;
 
 /// A Kubernetes object that can be watched.

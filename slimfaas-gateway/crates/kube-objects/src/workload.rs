@@ -29,6 +29,7 @@ use self::record::{KnownTemplate, ObjectRecord};
 use self::rollout::{RolloutStatus, TemplateHash};
 use self::uninstall::UninstallMarker;
 use self::writers::Declarations;
+use crate::bounds;
 use crate::kinds::{KindInfo, SleepKind};
 use crate::mesh::MeshSettings;
 use crate::object::{NAME_MAX, PodOwner, Uid, describe_owner};
@@ -72,7 +73,7 @@ pub struct Workload {
     pub failure: Option<StartFailure>,
     /// The owner accepts that a pod runs beside its replacement.
     pub can_surge: bool,
-    /// The strategy is `Recreate`.
+    /// The strategy is `Recreate`, or unknown.
     pub recreates: bool,
     /// Names of the claims that all its pods mount for writing.
     pub writable_claims: Vec<String>,
@@ -152,7 +153,7 @@ impl Workload {
             None
         };
 
-        Some(Self {
+        let mut workload = Self {
             uid: uid.into(),
             id: FunctionId::new(namespace, name),
             kind,
@@ -186,7 +187,14 @@ impl Workload {
             recreates: false,
             first_ordinal: 0,
             operator: None,
-        })
+        };
+
+        // Without its template, a workload can only be restored, and may have an exclusive claim.
+        if bounds::is_outline(&metadata) {
+            workload.function = None;
+            workload.recreates = true;
+        }
+        Some(workload)
     }
 
     /// Returns whether both versions of a workload have the same spec, ports and Services.

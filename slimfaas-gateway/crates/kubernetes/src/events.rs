@@ -8,6 +8,7 @@ use kube::Client;
 use kube::runtime::events::{Event, EventType, Recorder, Reporter};
 use parking_lot::Mutex;
 use slimfaas_config::plural::counted;
+use slimfaas_kube_objects::api::discarding_responses;
 use slimfaas_kube_objects::rbac::MissingPermissions;
 use slimfaas_model::failure::StartFailure;
 use slimfaas_model::problem::Problem;
@@ -212,7 +213,7 @@ impl EventQueue {
             controller: "slimfaas".to_owned(),
             instance: Some(pod_name),
         };
-        let recorder = Recorder::new(client, reporter);
+        let recorder = Recorder::new(discarding_responses(client), reporter);
 
         loop {
             let QueuedEvent { about, event } = tokio::select! {

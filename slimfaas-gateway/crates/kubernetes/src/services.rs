@@ -27,7 +27,6 @@ use kube::{Client, ResourceExt};
 use slimfaas_kube_objects::api::Api;
 use slimfaas_kube_objects::bounds;
 use slimfaas_kube_objects::client::{CONFLICT, NOT_FOUND};
-use slimfaas_kube_objects::decode::Decode;
 use slimfaas_kube_objects::namespaces::WatchScope;
 use slimfaas_kube_objects::object::{FIELD_MANAGER, Uid};
 use slimfaas_kube_objects::services::slice;
@@ -760,8 +759,7 @@ async fn send(
         )?;
     }
     for service in &write.create_services {
-        let object = Service::from_json(&service.manifest(&owner).to_string())
-            .map_err(kube::Error::SerdeError)?;
+        let object = service.manifest(&owner);
         ignore_status(
             CONFLICT,
             services.create(&PostParams::default(), &object).await,

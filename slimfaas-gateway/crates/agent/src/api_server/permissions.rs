@@ -16,12 +16,15 @@ use kube::{Resource, ResourceExt};
 use slimfaas_kube_objects::api::{Api, WatchEvents};
 use slimfaas_kube_objects::installation::Installation;
 use slimfaas_kube_objects::watches::backoff::{ListPermission, with_backoff};
+use slimfaas_kube_objects::{bounds, watches};
 
 use super::objects::{RbacEvent, RbacScope};
-use super::{NodeApi, paged, relist_after_errors};
+use super::{NodeApi, relist_after_errors};
 
 /// Number of kinds that [`NodeApi::follow_rbac`] watches.
 const KINDS: usize = 4;
+/// Maximum number of subjects that are kept of a binding. One with more may affect any review.
+const SCOPES_MAX: usize = 256;
 
 impl NodeApi {
     /// Starts the watches of RBAC. The stream retries after failures and never ends.
@@ -56,7 +59,7 @@ impl NodeApi {
         mut changes_of: impl FnMut(Event<Object>) -> BTreeSet<RbacScope> + Send + 'static,
     ) -> BoxStream<'static, RbacEvent> {
         let api = Api::<K>::all(self.client.clone());
-        let events = relist_after_errors(move || watch(&api, paged()));
+        let events = relist_after_errors(move || watch(&api, watches::config()));
 
         let convert = move |event| match event {
             Ok(Event::InitDone) => vec![RbacEvent::Listed],
@@ -147,7 +150,7 @@ impl KnownScopes {
 
 /// A RoleBinding of any namespace may refer to a ClusterRole.
 fn scopes_of_role(role: &ClusterRole) -> BTreeSet<RbacScope> {
-    if role.rules.iter().flatten().any(may_allow_scaling) {
+    if bounds::is_outline(&role.metadata) || role.rules.iter().flatten().any(may_allow_scaling) {
         [RbacScope::Cluster].into()
     } else {
         BTreeSet::new()
@@ -167,7 +170,11 @@ fn may_allow_scaling(rule: &PolicyRule) -> bool {
 
 fn scopes_of_binding(binding: &ClusterRoleBinding) -> BTreeSet<RbacScope> {
     let subjects = binding.subjects.iter().flatten();
-    subjects.filter_map(scope_of_subject).collect()
+    let scopes: BTreeSet<_> = subjects.filter_map(scope_of_subject).collect();
+    if scopes.len() > SCOPES_MAX || bounds::is_outline(&binding.metadata) {
+        return [RbacScope::Cluster].into();
+    }
+    scopes
 }
 
 /// Returns `None` for a subject that includes no ServiceAccount.

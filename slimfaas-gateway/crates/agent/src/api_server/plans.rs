@@ -14,12 +14,18 @@ use slimfaas_kube_objects::services::ServiceFacts;
 
 use super::objects::{AgentWatch, NamespaceLabels, NodeChange, NodeService};
 use super::pods::{PlannedPod, WatchedPod};
-use crate::limits::AgentLimit;
+use crate::limits::{AgentLimit, NamespaceAllowance};
 
 /// Maximum number of cached Services in one namespace; Kubernetes is tested with as many.
 const SERVICES_PER_NAMESPACE_MAX: usize = 5000;
 /// Maximum number of labels in the selector of a cached Service. The API server has no limit.
 const SELECTOR_LABELS_MAX: usize = 16;
+/// Maximum memory for the Services of one namespace, which is enough for 5,000 ordinary ones.
+const SERVICE_BYTES_MAX: u64 = 8 << 20;
+/// Maximum memory for the slices of one namespace, of which gateways write at most 2,000.
+const SLICE_BYTES_MAX: u64 = 4 << 20;
+/// Maximum memory for the pods of one namespace on this node, which is enough for 500 ordinary ones.
+const POD_BYTES_MAX: u64 = 4 << 20;
 
 /// A Namespace with annotations for its pods.
 #[derive(PartialEq)]
@@ -52,7 +58,7 @@ pub(super) enum PlanEvent {
     Namespace(Box<Namespace>),
     Pod(WatchedPod),
     Service(Uid, Box<Service>),
-    /// An event without an object.
+    /// An event that is no input of a plan.
     Notice(NodeChange),
 }
 
@@ -64,8 +70,9 @@ pub(super) struct NodePlans {
     groups: BTreeMap<Arc<str>, GroupNamespace>,
     /// The Services with a selector, by namespace.
     services: BTreeMap<String, BTreeMap<Uid, ServiceFacts>>,
-    /// The namespace of each of these Services.
-    namespaces: BTreeMap<Uid, String>,
+    service_allowance: NamespaceAllowance<SERVICE_BYTES_MAX>,
+    slice_allowance: NamespaceAllowance<SLICE_BYTES_MAX>,
+    pod_allowance: NamespaceAllowance<POD_BYTES_MAX>,
 }
 
 impl NodePlans {
@@ -83,8 +90,20 @@ impl NodePlans {
             PlanEvent::Notice(NodeChange::Gone(AgentWatch::Services, uid)) => {
                 self.set_service(uid, None)
             }
+            PlanEvent::Notice(NodeChange::Slice(uid, slice)) => {
+                let namespace = Arc::clone(&slice.function.namespace);
+                if self.slice_allowance.admit(&uid, &namespace, &*slice) {
+                    return vec![NodeChange::Slice(uid, slice)];
+                }
+                vec![
+                    NodeChange::Exceeded(AgentLimit::Services, namespace),
+                    NodeChange::Gone(AgentWatch::Slices, uid),
+                ]
+            }
             PlanEvent::Notice(change) => {
-                if let NodeChange::Gone(AgentWatch::LocalPods, uid) = &change {
+                if let NodeChange::Gone(AgentWatch::LocalPods | AgentWatch::Slices, uid) = &change {
+                    self.slice_allowance.release(uid);
+                    self.pod_allowance.release(uid);
                     self.pods.remove(uid);
                 }
                 vec![change]
@@ -152,6 +171,14 @@ impl NodePlans {
                     Some(namespace) => local.inherit(&namespace.annotations),
                     None => local.inherit(&NamespaceAnnotations::NONE),
                 }
+                let pod = &local.pod;
+                if !self
+                    .pod_allowance
+                    .admit(&pod.uid, &pod.owner.namespace, &*local)
+                {
+                    return self.put_pod(WatchedPod::Other(Box::new(local.pod.closed())));
+                }
+
                 let services = self.services.get(&*local.pod.owner.namespace);
                 local.replan(services.into_iter().flat_map(BTreeMap::values));
 
@@ -163,6 +190,7 @@ impl NodePlans {
                 pod.inherit_group(self.group_name(&pod.owner.namespace));
                 // The annotations of a running pod can change.
                 self.pods.remove(&pod.uid);
+                self.pod_allowance.release(&pod.uid);
                 NodeChange::Pod(pod)
             }
         }
@@ -170,13 +198,19 @@ impl NodePlans {
 
     /// Stores or removes a Service. Returns the pods whose rules change, and then the Service.
     fn set_service(&mut self, uid: Uid, object: Option<Service>) -> Vec<NodeChange> {
-        let addresses = object.as_ref().and_then(NodeService::of);
+        let mut addresses = object.as_ref().and_then(NodeService::of);
 
         let mut versions = Vec::from_iter(self.remove_service(&uid));
         let mut changes = Vec::new();
         if let Some(facts) = object.and_then(ServiceFacts::of) {
             let namespace = facts.namespace.as_str().into();
-            if let Some(limit) = self.insert_service(facts.clone()) {
+            if !self
+                .service_allowance
+                .admit(&uid, &namespace, &(&facts, &addresses))
+            {
+                addresses = None;
+                changes.push(NodeChange::Exceeded(AgentLimit::Services, namespace));
+            } else if let Some(limit) = self.insert_service(facts.clone()) {
                 changes.push(NodeChange::Exceeded(limit, namespace));
             }
             versions.push(facts);
@@ -209,19 +243,17 @@ impl NodePlans {
         facts.traits.ports.truncate(NodeService::PORTS_MAX);
         facts.traits.ports.shrink_to_fit();
 
-        self.namespaces
-            .insert(Uid::clone(&facts.uid), facts.namespace.clone());
         services.insert(Uid::clone(&facts.uid), facts);
         has_too_many_ports.then_some(AgentLimit::ServiceSize)
     }
 
     fn remove_service(&mut self, uid: &Uid) -> Option<ServiceFacts> {
-        let namespace = self.namespaces.remove(uid)?;
-        let services = self.services.get_mut(&namespace)?;
+        let namespace = self.service_allowance.release(uid)?;
+        let services = self.services.get_mut(&*namespace)?;
 
         let removed = services.remove(uid);
         if services.is_empty() {
-            self.services.remove(&namespace);
+            self.services.remove(&*namespace);
         }
         removed
     }
@@ -248,8 +280,8 @@ impl NodePlans {
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
-    use slimfaas_kube_objects::fixtures::decoded;
     use slimfaas_kube_objects::fixtures::ports::{HTTP, loki, port_choices, service};
+    use slimfaas_kube_objects::fixtures::{decoded, outlined};
 
     use super::*;
     use crate::api_server::pods::{NodePod, PodAccess};
@@ -427,6 +459,52 @@ mod tests {
             NodeChange::Exceeded(AgentLimit::Services, _)
         ));
         assert_eq!(plans.services["demo"].len(), SERVICES_PER_NAMESPACE_MAX);
-        assert_eq!(plans.namespaces.len(), SERVICES_PER_NAMESPACE_MAX);
+    }
+
+    #[test]
+    fn large_services_exhaust_only_the_memory_of_their_namespace() {
+        let mut plans = NodePlans::default();
+        let mut is_kept = |namespace: &str, name: &str| {
+            let mut large = service(name, &"x".repeat(1_000_000), "10.96.0.1");
+            large.metadata.namespace = Some(namespace.to_owned());
+            matches!(
+                plans.apply(service_event(&large))[..],
+                [NodeChange::Service(..)]
+            )
+        };
+
+        let kept = (0..10).filter(|number| is_kept("demo", &number.to_string()));
+        assert_eq!(kept.count(), 8);
+        assert!(is_kept("demo", "0"));
+        assert!(is_kept("shop", "other"));
+    }
+
+    #[test]
+    fn a_pod_beyond_the_memory_of_its_namespace_is_closed() {
+        let large = |namespace, uid| {
+            let labels = json!({"large": "x".repeat(3 << 20)});
+            let metadata = json!({"namespace": namespace, "uid": uid, "labels": labels});
+            worker_event("node", "StatefulSet", &metadata)
+        };
+        let deletion = gone(AgentWatch::LocalPods, "1");
+
+        assert!(access_after([large("demo", "1"), large("demo", "2")]).is_guarded);
+        assert_eq!(
+            pod_after([large("demo", "1"), large("shop", "2")]).access,
+            None
+        );
+        assert_eq!(
+            pod_after([large("demo", "1"), deletion, large("demo", "2")]).access,
+            None
+        );
+    }
+
+    #[test]
+    fn a_pod_that_outgrows_the_bounds_is_closed() {
+        let outline = WatchedPod::of(&outlined(&loki()), "node").unwrap();
+
+        let access = access_after([pod_event(), PlanEvent::Pod(outline)]);
+
+        assert!(access.is_guarded && access.is_gateways_only);
     }
 }

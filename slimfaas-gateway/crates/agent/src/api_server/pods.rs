@@ -10,6 +10,7 @@ use k8s_openapi::api::core::v1::{Pod as PodObject, PodSpec};
 use kube::ResourceExt;
 use slimfaas_config::annotations;
 use slimfaas_config::annotations::NamespaceAnnotations;
+use slimfaas_kube_objects::bounds;
 use slimfaas_kube_objects::mesh;
 use slimfaas_kube_objects::object::{BARE_POD, JOB, NAME_MAX, PodOwner};
 use slimfaas_kube_objects::pod::{PodFacts, Stage};
@@ -92,7 +93,7 @@ pub(crate) struct NodePod {
 }
 
 /// The rules for direct connections to a managed pod, from the annotations that apply to it.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct PodAccess {
     /// The pod asks for a guard.
     pub(crate) is_guarded: bool,
@@ -227,6 +228,22 @@ impl NodePod {
         }
     }
 
+    /// Guards a local pod whose rules are too large to read or to keep, since it may be private.
+    pub(super) fn closed(self) -> Self {
+        let access = PodAccess {
+            is_guarded: true,
+            is_gateways_only: true,
+            exceeded: vec![AgentLimit::PodSize],
+            ..PodAccess::default()
+        };
+        Self {
+            is_function: true,
+            access: Some(Box::new(access)),
+            freezable: None,
+            ..self
+        }
+    }
+
     /// Reads the parts of a pod that the agents of all nodes need. Returns `None` if the pod is not
     /// scheduled yet.
     fn without_local_details(object: &PodObject, spec: &PodSpec, facts: &PodFacts) -> Option<Self> {
@@ -295,6 +312,7 @@ pub(super) enum WatchedPod {
 }
 
 /// A pod on the agent's node that is managed or may become so, with the inputs of its plan.
+#[derive(Debug)]
 pub(super) struct PlannedPod {
     pub(super) pod: NodePod,
     spec: FunctionSpec,
@@ -314,6 +332,10 @@ impl WatchedPod {
         let facts = PodFacts::of(object).filter(|facts| facts.stage != Stage::Ended)?;
         let pod_spec = object.spec.as_ref()?;
         let pod = NodePod::without_local_details(object, pod_spec, &facts)?;
+        if bounds::is_outline(&object.metadata) && *pod.node == *agent_node {
+            return Some(Self::Other(Box::new(pod.closed())));
+        }
+
         let may_be_managed = pod.is_managed() || pod.inherits_group;
         if !may_be_managed || *pod.node != *agent_node {
             return Some(Self::Other(Box::new(pod)));

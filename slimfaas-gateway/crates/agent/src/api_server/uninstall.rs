@@ -17,8 +17,6 @@ use super::{NodeApi, NodeApiError};
 /// The command that replaces the agent. Its pod is ready once the node is clean.
 const DETACH_COMMAND: [&str; 3] = ["slimfaas-agent", "detach", "--stay"];
 
-const PODS_PER_PAGE: u32 = 100;
-
 /// The state of an uninstall, according to the agents' DaemonSet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum UninstallProgress {
@@ -70,22 +68,12 @@ impl NodeApi {
     /// Fails if a request does.
     pub(crate) async fn pending_nodes(&self) -> Result<PendingNodes, NodeApiError> {
         let pods = Api::<Pod>::namespaced(self.client.clone(), &self.namespace);
-        let mut params = ListParams::default().limit(PODS_PER_PAGE);
         let mut nodes = PendingNodes::default();
 
-        loop {
-            let page = with_timeout(pods.list(&params))
-                .await
-                .map_err(NodeApiError::of)?;
-            for pod in &page.items {
-                nodes.add(pod);
-            }
-
-            params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
-            if params.continue_token.is_none() {
-                return Ok(nodes);
-            }
-        }
+        pods.visit(ListParams::default(), |pod| nodes.add(&pod))
+            .await
+            .map_err(|error| NodeApiError::of(error.into()))?;
+        Ok(nodes)
     }
 
     /// Replaces the agents of all nodes at once with pods that remove the eBPF programs.

@@ -1,16 +1,17 @@
 //! Sends the requests for objects of any kind. The futures and streams are boxed, since those of an
 //! `async fn` are compiled in each crate that polls them.
 
-use futures::StreamExt;
-use kube::api::{
-    ApiResource, DynamicObject, ListParams, LogParams, ObjectList, PartialObjectMeta, Portforwarder,
-};
-use kube::core::{DynamicResourceScope, Request, request};
-use kube::runtime::watcher;
+use k8s_openapi::api::core::v1::Pod;
+use kube::api::{ApiResource, DynamicObject, ListParams, LogParams, Portforwarder, WatchParams};
+use kube::core::{Request, request};
 use kube::{Client, Resource};
 
-use super::raw_object::RawObject;
-use super::{ApiFuture, LogReader, WatchEvents};
+use super::response::{self, ApiResponse};
+use super::{ApiFuture, LogReader};
+use crate::bounds::TEXT_BYTES_MAX;
+use crate::bounds::scanner::{BoundedObject, ResponseScanner, ResponseShape};
+
+type BuiltRequest = Result<http::Request<Vec<u8>>, request::Error>;
 
 #[expect(
     clippy::disallowed_types,
@@ -19,48 +20,67 @@ use super::{ApiFuture, LogReader, WatchEvents};
 type KubeApi<K> = kube::Api<K>;
 
 /// The objects of one kind, in one namespace or in all.
+#[derive(Clone)]
 pub(super) struct Collection {
     pub(super) client: Client,
     pub(super) resource: ApiResource,
     pub(super) namespace: Option<String>,
+    /// Lists and watches ask only for the metadata of the objects.
+    pub(super) is_metadata_only: bool,
 }
 
 impl Collection {
     /// Returns the builder of requests for these objects.
     pub(super) fn requests(&self) -> Request {
-        Request::new(RawObject::url_path(
+        Request::new(DynamicObject::url_path(
             &self.resource,
             self.namespace.as_deref(),
         ))
     }
 
-    /// Sends a request, and returns the body of a successful response.
-    pub(super) fn send(
+    /// Sends a request, and returns the object in a successful response.
+    pub(super) fn send(&self, request: BuiltRequest) -> ApiFuture<'_, Option<BoundedObject>> {
+        let response = self.open(request, ResponseShape::Object);
+        Box::pin(async move { response.await?.into_object().await })
+    }
+
+    pub(super) fn open_list(&self, params: &ListParams) -> ApiFuture<'_, ApiResponse> {
+        let request = if self.is_metadata_only {
+            self.requests().list_metadata(params)
+        } else {
+            self.requests().list(params)
+        };
+        self.open(request, ResponseShape::List)
+    }
+
+    pub(super) fn open_watch(
         &self,
-        request: Result<http::Request<Vec<u8>>, request::Error>,
-    ) -> ApiFuture<'_, String> {
+        params: &WatchParams,
+        version: &str,
+    ) -> ApiFuture<'_, ApiResponse> {
+        let request = if self.is_metadata_only {
+            self.requests().watch_metadata(params, version)
+        } else {
+            self.requests().watch(params, version)
+        };
+        self.open(request, ResponseShape::Events)
+    }
+
+    fn open(&self, request: BuiltRequest, shape: ResponseShape) -> ApiFuture<'_, ApiResponse> {
+        // Records can fill the mebibyte that a ConfigMap holds, and JSON escapes their quotes.
+        let text_bytes_max = match self.resource.kind.as_str() {
+            "ConfigMap" => 2 * TEXT_BYTES_MAX,
+            _ => TEXT_BYTES_MAX,
+        };
+
         Box::pin(async move {
             let request = request.map_err(kube::Error::BuildRequest)?;
-            self.client.request_text(request).await
+            let body = response::send(&self.client, request.map(Into::into)).await?;
+            Ok(ApiResponse::new(
+                body,
+                ResponseScanner::new(shape, text_bytes_max),
+            ))
         })
-    }
-
-    pub(super) fn list<'a>(
-        &'a self,
-        params: &'a ListParams,
-    ) -> ApiFuture<'a, ObjectList<RawObject>> {
-        Box::pin(async move { self.api().list(params).await })
-    }
-
-    pub(super) fn watch(&self, config: watcher::Config) -> WatchEvents<RawObject> {
-        watcher(self.api(), config).boxed()
-    }
-
-    pub(super) fn watch_metadata(
-        &self,
-        config: watcher::Config,
-    ) -> WatchEvents<PartialObjectMeta<DynamicObject>> {
-        watcher(self.api(), config).boxed()
     }
 
     pub(super) fn log_stream(&self, pod: &str, params: &LogParams) -> ApiFuture<'_, LogReader> {
@@ -77,17 +97,8 @@ impl Collection {
         pod: &'a str,
         ports: &'a [u16],
     ) -> ApiFuture<'a, Portforwarder> {
-        Box::pin(async move { self.api::<RawObject>().portforward(pod, ports).await })
-    }
-
-    fn api<K>(&self) -> KubeApi<K>
-    where
-        K: Resource<DynamicType = ApiResource, Scope = DynamicResourceScope>,
-    {
-        let client = self.client.clone();
-        match &self.namespace {
-            Some(namespace) => KubeApi::namespaced_with(client, namespace, &self.resource),
-            None => KubeApi::all_with(client, &self.resource),
-        }
+        let namespace = self.namespace.as_deref().unwrap_or_default();
+        let api = KubeApi::<Pod>::namespaced(self.client.clone(), namespace);
+        Box::pin(async move { api.portforward(pod, ports).await })
     }
 }

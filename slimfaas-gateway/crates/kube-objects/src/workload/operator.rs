@@ -16,6 +16,7 @@ use slimfaas_model::scaling::operator::{
 
 use super::rollout::{RolloutStatus, TemplateHash};
 use super::{DeclaredPods, Workload};
+use crate::bounds;
 use crate::kinds::StopMethod;
 use crate::object::{FIELD_MANAGER, NAME_MAX, PodOwner, Uid};
 use crate::pod::PodFacts;
@@ -51,6 +52,11 @@ impl Workload {
         row: &'static OperatorRow,
         object: DynamicObject,
     ) -> Option<Self> {
+        // An outline lacks the field, so it would pass for running, and lose its record.
+        if bounds::is_outline(&object.metadata) {
+            return None;
+        }
+
         let method = StopMethod::Operator(&row.stop);
         let mut manifest = json!(object);
         let field = method.value_in(&manifest);

@@ -14,6 +14,7 @@ use slimfaas_model::plan::WorkloadLifecycle;
 
 use super::rollout::{RolloutStatus, TemplateHash};
 use super::{DeclaredPods, Workload, unsigned};
+use crate::bounds;
 use crate::decode::Decode;
 use crate::failure::deployment_failure;
 use crate::kinds::{self, KindInfo, StateReader};
@@ -59,7 +60,7 @@ impl Workload {
             startup_limit: workload
                 .startup_limit
                 .max(spec.progress_deadline_seconds.map(seconds)),
-            recreates: spec.strategy.as_ref().is_some_and(recreates),
+            recreates: workload.recreates || spec.strategy.as_ref().is_some_and(recreates),
             can_surge: spec.strategy.is_none_or(can_surge),
             ..workload
         })
@@ -101,9 +102,9 @@ impl Workload {
     fn of_deployment_like(kind: WorkloadKind, object: DynamicObject) -> Option<Self> {
         let spec = &object.data["spec"];
         let status = &object.data["status"];
-        let template = PodTemplateSpec::from_value(&spec["template"]).ok()?;
+        let template = PodTemplateSpec::from_value(&spec["template"]).unwrap_or_default();
         // An Argo Rollout with a `workloadRef` has an empty template.
-        if template.spec.as_ref()?.containers.is_empty() {
+        if !bounds::is_outline(&object.metadata) && template.spec.as_ref()?.containers.is_empty() {
             return None;
         }
 
@@ -114,7 +115,7 @@ impl Workload {
         workload.rollout = rollout;
         let deadline = i32::deserialize(&spec["progressDeadlineSeconds"]).ok();
         workload.startup_limit = workload.startup_limit.max(deadline.map(seconds));
-        workload.recreates = spec["strategy"]["type"] == "Recreate";
+        workload.recreates |= spec["strategy"]["type"] == "Recreate";
 
         // Only a pod that comes back under its name finds its claims again.
         let has_stable_pods = KindInfo::of(kind).has_stable_pods;

@@ -13,6 +13,7 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::scaling::operator::FieldValue;
 
 use super::rollout::TemplateHash;
+use crate::bounds;
 use crate::kinds::SleepKind;
 use crate::object::Uid;
 
@@ -80,9 +81,9 @@ pub struct SleepRecord {
 }
 
 impl NamespaceRecords {
-    /// Reads a ConfigMap, or returns `None` if it is not [`RECORDS`].
+    /// Reads a ConfigMap, or returns `None` if it is not [`RECORDS`], or exceeds the bounds.
     pub fn of(object: ConfigMap) -> Option<Self> {
-        if object.metadata.name? != RECORDS {
+        if bounds::is_outline(&object.metadata) || object.metadata.name? != RECORDS {
             return None;
         }
 

@@ -2,9 +2,9 @@
 //! Pure.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ManagedFieldsEntry, ObjectMeta};
-use serde_json::Value;
 use slimfaas_model::scaling::workload::GitOpsTool;
 
+use crate::bounds;
 use crate::kinds::StopMethod;
 use crate::object::{FIELD_MANAGER, SLEEP_FIELD_MANAGER};
 
@@ -109,7 +109,7 @@ fn is_manifest(entry: &ManagedFieldsEntry) -> bool {
 
 fn last_applied(metadata: &ObjectMeta, method: &StopMethod) -> Option<u32> {
     let text = metadata.annotations.as_ref()?.get(LAST_APPLIED)?;
-    let manifest: Value = serde_json::from_str(text).ok()?;
+    let manifest = bounds::parse_json(text)?;
 
     // The output of `kubectl get` repeats the gateway's own value.
     let is_copy = manifest["metadata"]["uid"].is_string();
@@ -121,7 +121,7 @@ fn last_applied(metadata: &ObjectMeta, method: &StopMethod) -> Option<u32> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::OwnedReplicas::{ByManifest, ByUpdate};
     use super::*;

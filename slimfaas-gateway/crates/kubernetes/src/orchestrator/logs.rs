@@ -92,15 +92,17 @@ impl KubeOrchestrator {
     /// Returns the name of a run's newest pod.
     async fn latest_attempt(&self, pods: &Api<Pod>, run: &RunName) -> Result<String, JobError> {
         let of_run = ListParams::default().labels(&format!("{}={}", object::RUN_ID, run.id));
-        let attempts = self
-            .request(pods.list(&of_run))
+        let mut latest = None;
+        let attempts = pods.visit(of_run, |pod| {
+            let attempt = (pod.creation_timestamp(), pod.name_any());
+            latest = latest.take().max(Some(attempt));
+        });
+        self.request(attempts)
             .await
             .map_err(|error| JobError::Unavailable(error.message()))?;
 
-        let latest = attempts.into_iter().max_by_key(Pod::creation_timestamp);
-        latest
-            .and_then(|pod| pod.metadata.name)
-            .ok_or(JobError::Unknown)
+        let (_, name) = latest.ok_or(JobError::Unknown)?;
+        Ok(name)
     }
 }
 

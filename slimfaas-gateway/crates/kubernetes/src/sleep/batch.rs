@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::PodTemplateSpec;
 use kube::ResourceExt;
 use slimfaas_config::annotations;
 use slimfaas_config::annotations::NamespaceAnnotations;
+use slimfaas_kube_objects::bounds;
 use slimfaas_kube_objects::kinds::{SleepKind, StopMethod};
 use slimfaas_kube_objects::object::{FIELD_MANAGER, Uid};
 use slimfaas_kube_objects::workload::writers::Declarations;
@@ -106,7 +107,15 @@ pub(crate) enum CronJobGroup {
 impl CronJobFacts {
     pub(crate) fn of(cron_job: &CronJob) -> Option<Self> {
         let spec = cron_job.spec.as_ref()?;
-        let object = BatchObject::new(cron_job, &spec.job_template.spec.as_ref()?.template)?;
+        let object = if bounds::is_outline(&cron_job.metadata) {
+            // Like infrastructure, it inherits no group, so it is resumed and never suspended.
+            BatchObject {
+                is_infrastructure: true,
+                ..BatchObject::new(cron_job, &PodTemplateSpec::default())?
+            }
+        } else {
+            BatchObject::new(cron_job, &spec.job_template.spec.as_ref()?.template)?
+        };
 
         let replicas = u32::from(spec.suspend != Some(true));
         let state = SleepObject {

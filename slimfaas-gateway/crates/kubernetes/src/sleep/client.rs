@@ -11,17 +11,19 @@ use k8s_openapi::api::apps::v1::ReplicaSet;
 use k8s_openapi::api::autoscaling::v1::Scale;
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::{
-    ApiResource, DeleteParams, DynamicObject, ListParams, Patch, PatchParams, Preconditions,
+    ApiResource, DeleteParams, DynamicObject, ListParams, ObjectMeta, Patch, PatchParams,
+    Preconditions,
 };
 use kube::{Client, ResourceExt};
 use serde_json::{Value, json};
 use slimfaas_kube_objects::api::Api;
+use slimfaas_kube_objects::bounds;
 use slimfaas_kube_objects::client::{CONFLICT, FORBIDDEN, NOT_FOUND, RequestError};
 use slimfaas_kube_objects::decode::Decode;
 use slimfaas_kube_objects::kinds::{SleepKind, StopMethod};
 use slimfaas_kube_objects::object::{FIELD_MANAGER, PodOwner, SLEEP_FIELD_MANAGER};
 use slimfaas_kube_objects::pod::{PodFacts, Stage};
-use slimfaas_kube_objects::watches::{PAGE_SIZE, Watchable};
+use slimfaas_kube_objects::watches::Watchable;
 use slimfaas_kube_objects::workload::record::ObjectRecord;
 use slimfaas_kube_objects::workload::rollout::TemplateHash;
 use slimfaas_kube_objects::workload::writers::Declarations;
@@ -35,6 +37,9 @@ use crate::record_store::{self, RecordStore, RecordSwap};
 
 /// Maximum attempts of a write to one generation. Each update of the status fails one.
 const ATTEMPTS_MAX: usize = 5;
+
+/// Maximum number of labels by which the pods of a workload are listed. Fewer only select more.
+const SELECTOR_LABELS_MAX: usize = 16;
 /// Time after which the API server ends a request, in seconds.
 const REQUEST_SECONDS_MAX: i64 = 60;
 
@@ -413,7 +418,7 @@ impl SleepClient {
             && live.metadata.generation == object.generation
             && Declarations::of(&live.metadata, &method, object.replicas) == object.declarations;
         if is_same {
-            Ok(live)
+            Ok(without_details(live))
         } else {
             Err(RequestError::Outdated)
         }
@@ -453,10 +458,16 @@ impl SleepClient {
 
         let mut pods = Vec::new();
         visit_all(&api, selected_by(live), |pod| {
-            pods.extend(PodFacts::of(&pod))
+            // An outline may have lost its owner, and may still write to the workload's volume.
+            let is_outline = bounds::is_outline(&pod.metadata);
+            if let Some(pod) = PodFacts::of(&pod)
+                && (pod.owner == owner || (is_outline && pod.stage == Stage::Terminating))
+                && pod.stage != Stage::Ended
+            {
+                pods.push(pod);
+            }
         })
         .await?;
-        pods.retain(|pod| pod.owner == owner && pod.stage != Stage::Ended);
         Ok(pods)
     }
 
@@ -494,6 +505,27 @@ fn scale_patch(
     (params, Patch::Apply(patch))
 }
 
+/// Keeps what the writes after a confirmation need, since many of them may be waiting at once.
+fn without_details(mut live: DynamicObject) -> DynamicObject {
+    let selector = &live.data["spec"]["selector"]["matchLabels"];
+    let labels = selector.as_object().into_iter().flatten();
+    let labels: Value = labels
+        .filter_map(|(key, value)| Some((key, value.as_str()?)))
+        .take(SELECTOR_LABELS_MAX)
+        .collect();
+    live.data = json!({"spec": {"selector": {"matchLabels": labels}}});
+
+    for entry in live.managed_fields_mut() {
+        entry.fields_v1 = None;
+    }
+    live.metadata = ObjectMeta {
+        resource_version: live.metadata.resource_version,
+        managed_fields: live.metadata.managed_fields,
+        ..ObjectMeta::default()
+    };
+    live
+}
+
 /// Selects at least the objects that a workload controls.
 fn selected_by(workload: &DynamicObject) -> ListParams {
     let labels = workload.data["spec"]["selector"]["matchLabels"].as_object();
@@ -509,20 +541,9 @@ fn selected_by(workload: &DynamicObject) -> ListParams {
 pub(super) async fn visit_all<K: Watchable>(
     api: &Api<K>,
     params: ListParams,
-    mut visit: impl FnMut(K),
+    visit: impl FnMut(K),
 ) -> kube::Result<()> {
-    let mut params = params.limit(PAGE_SIZE);
-    loop {
-        let page = api.list(&params).await?;
-        for object in page.items {
-            visit(object);
-        }
-
-        match page.metadata.continue_ {
-            Some(token) if !token.is_empty() => params.continue_token = Some(token),
-            _ => return Ok(()),
-        }
-    }
+    api.visit(params, visit).await
 }
 
 pub(crate) fn patch_params() -> PatchParams {

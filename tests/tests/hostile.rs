@@ -1,4 +1,5 @@
-//! Attacks from outside, each as one client would run it. Needs nothing but a loopback network.
+//! Attacks from outside, each as one client would run it. Most need only a loopback network.
+//! Those with Kubernetes objects need root, etcd and kube-apiserver.
 #![expect(
     clippy::disallowed_methods,
     reason = "black-box tests use the real environment, clock and sockets"
@@ -13,6 +14,7 @@ mod hostile {
     mod fragments;
     mod gateways;
     mod jobs;
+    mod large_objects;
     mod namespace_shares;
     mod neighbours;
     mod paths;

@@ -57,6 +57,7 @@ const OTHER_TOOLS: &[(&str, &str, Installer)] = &[
 const BINARIES: &[(&str, &str)] = &[
     ("chromium", "chromium"),
     ("curl", "curl"),
+    ("etcd", "etcd-server"),
     ("g++", "g++"),
     ("ip", "iproute2"),
     ("java", "default-jre-headless"),

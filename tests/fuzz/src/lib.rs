@@ -8,6 +8,7 @@
 pub mod annotations;
 pub mod kafka_records;
 pub mod log_records;
+pub mod objects;
 mod oracle;
 pub mod paths;
 pub mod requests;

@@ -17,7 +17,7 @@ use super::targets::{COMPOSE, E2E, KERNEL};
 
 /// Tests of hostile, malformed and slow traffic, as a nextest filterset. Both HTTP paths must pass
 /// them. The `protocol` suite is not among them, since only hyper serves HTTP/2 and WebSocket.
-const BOTH_PATHS: &str = "binary(hostile) \
+const BOTH_PATHS: &str = "binary(hostile) & not test(large_objects::) \
     | binary(loopback) & test(/smuggling|hosts::|slowness|failures|visibility|streaming|https/)";
 
 /// Tests that need a cluster with a virtual machine, as a nextest filterset.
@@ -43,6 +43,7 @@ const SOAK: &[(&str, &str)] = &[
     ("SLIMFAAS_INGRESS_IDLE_SECONDS", "90"),
     ("SLIMFAAS_KAFKA_RECORDS", "100000"),
     ("SLIMFAAS_KEYED_CALLS", "100000"),
+    ("SLIMFAAS_LARGE_OBJECTS", "100"),
     ("SLIMFAAS_MODEL_SEQUENCES", "90"),
     ("SLIMFAAS_PREVIEW_NAMESPACES", "50"),
     ("SLIMFAAS_QUEUE_FULL_SCALE", "true"),
@@ -88,7 +89,7 @@ impl SuiteRunner {
         if path_variable(BINARY).is_none() {
             provide_connector(step, &mut tests)?;
         }
-        if suites.contains(&KERNEL) {
+        if suites.contains(&KERNEL) || suites.contains(&"hostile") {
             provide_ebpf_programs(&mut tests);
         }
         if suites.contains(&COMPOSE) {

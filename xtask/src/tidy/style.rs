@@ -9,6 +9,10 @@ const LINES_MAX: usize = 1500;
 /// Paths in which `unsafe` is allowed, each with the reason.
 const UNSAFE_ALLOWED: &[(&str, &str)] = &[
     (
+        "tests/fuzz/src/objects/allocator.rs",
+        "a counting allocator",
+    ),
+    (
         "slimfaas-gateway/crates/agent/src/kernel/bpf.rs",
         "two calls of bpf(2) that no crate offers for all our programs",
     ),

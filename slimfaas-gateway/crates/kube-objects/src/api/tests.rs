@@ -169,6 +169,7 @@ async fn a_huge_error_keeps_its_code() {
 }
 
 #[tokio::test]
+#[expect(clippy::disallowed_methods, reason = "the task ends at once")]
 async fn other_tasks_run_during_a_list_that_is_always_readable() {
     let client = scripted(vec![("limit=", 200, page(&vec![huge_pod(1); 20], ""))]);
 

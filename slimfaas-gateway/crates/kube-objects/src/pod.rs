@@ -18,7 +18,7 @@ use crate::failure::{PendingStep, evicted_at, pod_failure};
 use crate::kinds::REPLICA_SET_OWNERS;
 use crate::mesh;
 use crate::network_policy::PodLabels;
-use crate::object::{BARE_POD, PodOwner, Uid};
+use crate::object::{BARE_POD, NAME_MAX, PodOwner, Uid};
 use crate::pod_spec::resource_requests::PodRequests;
 use crate::pod_spec::serving::Serving;
 use crate::pod_spec::{serving, traits};
@@ -242,7 +242,11 @@ impl PodFacts {
 fn owner(pod: &PodObject) -> Option<PodOwner> {
     let namespace = pod.namespace()?;
     let mut owners = pod.owner_references().iter();
-    let Some(controller) = owners.find(|owner| owner.controller == Some(true)) else {
+    // The API server accepts a reference of any length, but a longer one names no real object.
+    let controller = owners
+        .find(|owner| owner.controller == Some(true))
+        .filter(|owner| owner.kind.len().max(owner.name.len()) <= NAME_MAX);
+    let Some(controller) = controller else {
         return Some(PodOwner::new(&namespace, BARE_POD, &pod.name_any()));
     };
 

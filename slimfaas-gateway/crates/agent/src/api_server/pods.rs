@@ -269,7 +269,7 @@ impl NodePod {
         let may_refuse_connections =
             facts.stage == Stage::Terminating || !facts.serving.has_readiness_probe;
 
-        let owner = bounded_owner(facts);
+        let owner = facts.owner.clone();
         let may_be_member = !NON_MEMBER_KINDS.contains(&&*owner.kind)
             && !annotations::opts_out(object.annotations());
         let group = match annotations::group_name(object.annotations()) {
@@ -460,15 +460,6 @@ fn group_of(owner: &PodOwner, name: &str) -> GroupId {
         namespace: Arc::clone(&owner.namespace),
         name: name.into(),
     }
-}
-
-/// Returns the pod's owner, or the pod itself if its owner reference cannot name a real object.
-fn bounded_owner(facts: &PodFacts) -> PodOwner {
-    let owner = &facts.owner;
-    if owner.kind.len() > NAME_MAX || owner.name.len() > NAME_MAX {
-        return PodOwner::new(&facts.namespace, BARE_POD, &facts.name);
-    }
-    owner.clone()
 }
 
 /// Completes the selectors that name no namespace with that of the pod.

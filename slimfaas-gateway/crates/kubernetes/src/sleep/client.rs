@@ -23,7 +23,6 @@ use slimfaas_kube_objects::decode::Decode;
 use slimfaas_kube_objects::kinds::{SleepKind, StopMethod};
 use slimfaas_kube_objects::object::{FIELD_MANAGER, PodOwner, SLEEP_FIELD_MANAGER};
 use slimfaas_kube_objects::pod::{PodFacts, Stage};
-use slimfaas_kube_objects::watches::Watchable;
 use slimfaas_kube_objects::workload::record::ObjectRecord;
 use slimfaas_kube_objects::workload::rollout::TemplateHash;
 use slimfaas_kube_objects::workload::writers::Declarations;
@@ -116,12 +115,13 @@ impl SleepClient {
 
         for (kind, mut records) in orphans.by_kind {
             let api = self.api(kind, namespace);
-            let listed = visit_all(&api, ListParams::default(), |live| {
-                if live.metadata.deletion_timestamp.is_none() {
-                    records.remove(&FunctionId::new(namespace, &live.name_any()));
-                }
-            })
-            .await;
+            let listed = api
+                .visit(ListParams::default(), |live| {
+                    if live.metadata.deletion_timestamp.is_none() {
+                        records.remove(&FunctionId::new(namespace, &live.name_any()));
+                    }
+                })
+                .await;
             if let Err(error) = listed {
                 outcome = Err(error.into());
                 continue;
@@ -251,7 +251,7 @@ impl SleepClient {
         let api = Api::namespaced_with(self.client.clone(), &object.id.namespace, &resource);
 
         let mut former = None;
-        visit_all(&api, selected_by(&live), |set| {
+        api.visit(selected_by(&live), |set| {
             let mut owners = set.owner_references().iter();
             if owners.any(|owner| *owner.uid == *object.uid)
                 && TemplateHash::of_replica_set(&set.data) == Some(template)
@@ -457,7 +457,7 @@ impl SleepClient {
         let api = Api::<Pod>::namespaced(self.client.clone(), namespace);
 
         let mut pods = Vec::new();
-        visit_all(&api, selected_by(live), |pod| {
+        api.visit(selected_by(live), |pod| {
             // An outline may have lost its owner, and may still write to the workload's volume.
             let is_outline = bounds::is_outline(&pod.metadata);
             if let Some(pod) = PodFacts::of(&pod)
@@ -535,15 +535,6 @@ fn selected_by(workload: &DynamicObject) -> ListParams {
         .filter_map(|(key, value)| Some(format!("{key}={}", value.as_str()?)))
         .collect();
     ListParams::default().labels(&requirements.join(","))
-}
-
-/// Lists objects page by page.
-pub(super) async fn visit_all<K: Watchable>(
-    api: &Api<K>,
-    params: ListParams,
-    visit: impl FnMut(K),
-) -> kube::Result<()> {
-    api.visit(params, visit).await
 }
 
 pub(crate) fn patch_params() -> PatchParams {

@@ -33,7 +33,7 @@ use tokio::time::timeout;
 
 use self::dropped::{DroppedWorkloads, LabelsByNamespace, installed_config, selection};
 use self::pass::{RestorePass, describe_failure};
-use super::client::{patch_params, visit_all};
+use super::client::patch_params;
 use crate::status;
 use crate::uninstall_marker::{GATEWAYS, read_gateways};
 
@@ -199,14 +199,15 @@ impl<'a> Restorer<'a> {
         }
 
         let api = Api::<Namespace>::all(self.client.clone());
-        let listed = visit_all(&api, ListParams::default(), |namespace| {
-            let name = namespace.name_any();
-            let labels = effective_labels(&namespace.metadata);
-            if selection.includes(&name, &labels) {
-                served.insert(name.into(), labels);
-            }
-        })
-        .await;
+        let listed = api
+            .visit(ListParams::default(), |namespace| {
+                let name = namespace.name_any();
+                let labels = effective_labels(&namespace.metadata);
+                if selection.includes(&name, &labels) {
+                    served.insert(name.into(), labels);
+                }
+            })
+            .await;
 
         match listed.map_err(RequestError::Failed) {
             Ok(()) => Ok(served),
@@ -226,7 +227,7 @@ impl<'a> Restorer<'a> {
         let api = Api::<ConfigMap>::all(self.client.clone());
         for name in [RECORDS, STATUS] {
             let params = ListParams::default().fields(&format!("metadata.name={name}"));
-            let list = visit_all(&api, params, |object| {
+            let list = api.visit(params, |object| {
                 found.extend(object.namespace().map(Arc::from))
             });
             if let Err(error) = with_timeout(list).await {

@@ -23,7 +23,7 @@ use crate::index::claims::SharedClaims;
 use crate::record_rules::{Echo, SleepObject};
 use crate::record_store::RecordStore;
 use crate::sleep::batch::{CronJobFacts, CronJobGroup};
-use crate::sleep::client::{OrphanedRecords, SleepClient, visit_all};
+use crate::sleep::client::{OrphanedRecords, SleepClient};
 use crate::sleep::overlap::Overlap;
 use crate::sleep::writes::{self, SleepWrite};
 
@@ -98,12 +98,13 @@ impl<'a> RestorePass<'a> {
         let api = Api::namespaced(self.client.clone(), namespace);
 
         // After a failure, more workloads wait for their old pods, which only costs time.
-        let _ = visit_all(&api, ListParams::default(), |object| {
-            if let Some(claim) = SharedClaim::of(&object) {
-                self.claims.insert(claim);
-            }
-        })
-        .await;
+        let _ = api
+            .visit(ListParams::default(), |object| {
+                if let Some(claim) = SharedClaim::of(&object) {
+                    self.claims.insert(claim);
+                }
+            })
+            .await;
     }
 
     async fn plan_kind(&mut self, records: &NamespaceRecords, kind: SleepKind) {
@@ -117,7 +118,7 @@ impl<'a> RestorePass<'a> {
 
         let namespace = &records.namespace;
         let api = Api::namespaced_with(self.client.clone(), namespace, &kind.api_resource());
-        let listed = visit_all(&api, ListParams::default(), |object| {
+        let list = api.visit(ListParams::default(), |object| {
             let id = FunctionId::new(namespace, &object.name_any());
             if object.metadata.deletion_timestamp.is_some() {
                 return;
@@ -132,10 +133,9 @@ impl<'a> RestorePass<'a> {
                     "cannot read the {kind} {id}; restore it by hand, and remove it from {RECORDS}"
                 ));
             }
-        })
-        .await;
+        });
 
-        match listed.map_err(RequestError::Failed) {
+        match list.await.map_err(RequestError::Failed) {
             Ok(()) if unmatched.is_empty() => {}
             Ok(()) => {
                 let mut orphans = OrphanedRecords::new(namespace);

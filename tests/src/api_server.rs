@@ -54,6 +54,8 @@ struct State {
     /// Namespaces in which each user is authorized.
     grants: BTreeMap<String, Vec<String>>,
     forbids_secrets: bool,
+    /// Each write of a Lease succeeds.
+    grants_leases: bool,
     /// Watches stay open, but get no events.
     stalls_watches: bool,
     /// A resource whose lists fail with 500.
@@ -126,6 +128,11 @@ impl ApiServer {
     /// Sets whether requests for Secrets are rejected as if no Role allowed them.
     pub fn forbid_secrets(&self, forbids: bool) {
         self.state().forbids_secrets = forbids;
+    }
+
+    /// Lets every gateway become the Lease leader, so that it tries to scale.
+    pub fn grant_leases(&self) {
+        self.state().grants_leases = true;
     }
 
     /// Stops the events of all watches, as a connection does that has died unnoticed.
@@ -257,6 +264,8 @@ fn serve(mut stream: TcpStream, state: &Mutex<State>) -> Result<()> {
             Response::failure(422, "Invalid", "this server runs no Jobs")
         } else if state.failing_lists == Some(last_segment) {
             Response::failure(500, "InternalError", "etcd does not answer")
+        } else if state.grants_leases && path.contains("/leases") && request.method != "GET" {
+            Response::new(200, serde_json::from_slice(&request.body)?)
         } else if targets_one_secret {
             state.serve_secret(&request, last_segment)?
         } else if let Some(kind) = listable_resource(last_segment) {

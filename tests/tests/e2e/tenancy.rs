@@ -3,6 +3,7 @@
 #![allow(dead_code, reason = "the modules that use the fixture are being added")]
 
 mod hostile;
+mod strangers;
 mod token;
 
 use std::fs::File;

@@ -55,6 +55,7 @@ fn containers(port: u16) -> Value {
 impl Installation {
     fn start(options: &[(&str, &str)]) -> Result<Self> {
         let api = ApiServer::start()?;
+        api.grant_leases();
         for name in ["shop", "rival"] {
             let metadata = json!({"name": name, "uid": name, "labels": {"served": "yes"}});
             api.add_object("namespaces", json!({"metadata": metadata}));
@@ -364,6 +365,7 @@ fn metrics_need_the_monitoring_identity_or_a_token() -> Result<()> {
     Ok(())
 }
 
+/// Policies match no pod at a loopback address, so `e2e::tenancy::strangers` has an admitted caller.
 #[test]
 fn routes_apply_network_policies_to_other_namespaces() -> Result<()> {
     const CALL: &str = "GET /function/orders.shop/";
@@ -380,7 +382,7 @@ fn routes_apply_network_policies_to_other_namespaces() -> Result<()> {
     assert_eq!(installation.status(RIVAL, CALL)?, 200);
     assert_eq!(call_back()?.status, 202);
 
-    let peers = ["own", "kube-system"].map(|name| {
+    let peers = ["own", "shop"].map(|name| {
         let labels = json!({"kubernetes.io/metadata.name": name});
         json!({"namespaceSelector": {"matchLabels": labels}})
     });
@@ -394,9 +396,7 @@ fn routes_apply_network_policies_to_other_namespaces() -> Result<()> {
     })?;
 
     for (line, success) in [(CALL, 200), ("POST /async-function/orders.shop/", 202)] {
-        for admitted in [SHOP, INGRESS] {
-            assert_eq!(installation.status(admitted, line)?, success, "{admitted}");
-        }
+        assert_eq!(installation.status(SHOP, line)?, success);
         for stranger in [RIVAL, UNSERVED, FALSE_INGRESS, EXTERNAL] {
             assert_eq!(installation.status(stranger, line)?, 404, "{stranger}");
         }

@@ -214,6 +214,12 @@ fn costly_network_policies_close_only_their_namespace_and_lose_nothing() -> Resu
         tenants.await_excess("selectors")?;
         let why = tenants.administer("/status-group/queued.rival")?.text();
         ensure!(why.contains("simplify the policies"), "{why}");
+        wait("the cause in the status", || {
+            let status = tenants
+                .plane
+                .get("/api/v1/namespaces/rival/configmaps/slimfaas-status");
+            Ok(status.is_ok_and(|status| status["data"]["notEvaluable"].is_string()))
+        })?;
         tenants.await_replicas(&sleeper, 3)?;
         ensure!(tenants.gateway.get("/function/queued.rival/")?.status == 503);
 

@@ -460,6 +460,7 @@ mod tests {
         StartEvent {
             uid: format!("{about}-{reason}").into(),
             about: about.into(),
+            namespace: "shop".to_owned(),
             at,
             failure: StartFailure::new(Slow, reason, ""),
         }
@@ -476,10 +477,15 @@ mod tests {
             Some("Pulling")
         );
 
+        events.put(StartEvent {
+            namespace: "quiet".to_owned(),
+            ..event("neighbour", 0, "Pulling")
+        });
         for number in 0..EVENTS_MAX {
             events.put(event(&number.to_string(), 3, "Unhealthy"));
         }
         assert_eq!(events.0.len(), EVENTS_MAX);
         assert_eq!(events.about("pod"), None);
+        assert!(events.about("neighbour").is_some());
     }
 }

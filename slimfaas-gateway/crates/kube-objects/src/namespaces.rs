@@ -1,8 +1,8 @@
 //! Selects the namespaces that a gateway serves, and the scopes of its watches. Pure.
 //!
 //! A gateway has one set of watches for each namespace in its options. If namespaces can join by a
-//! label, it has one set for the whole cluster instead, so that a namespace is already listed when
-//! it joins.
+//! label, it has one set for the whole cluster instead, so that a namespace that joins needs no
+//! watches of its own.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

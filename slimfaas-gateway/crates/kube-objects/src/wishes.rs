@@ -24,6 +24,9 @@ pub const UPDATED: &str = "updated";
 /// Key of the status with the time before which a running leader writes it again.
 pub const VALID_UNTIL: &str = "validUntil";
 
+/// Key of the status with the cause and the remedy, while the namespace exceeds its budget.
+pub const NOT_EVALUABLE: &str = "notEvaluable";
+
 /// Prefix of the keys of the status whose value is `WISH: OUTCOME`.
 pub const OUTCOME_PREFIX: &str = "wish.";
 

@@ -122,8 +122,16 @@ impl StatusReconciler {
 
         let mut index = kube.index_mut();
         self.changed.append(&mut index.wishes.changed);
-        let is_relevant =
-            |name: &str| self.stored.contains_key(name) || index.namespaces.serves(name);
+
+        // A namespace that is not evaluable has no functions whose change would show that.
+        let listing = index.namespaces.listing();
+        let is_closed = |name: &str| listing.excess(name).is_some();
+        self.changed
+            .extend(listing.unlisted().filter(|name| is_closed(name)).cloned());
+
+        let is_relevant = |name: &str| {
+            self.stored.contains_key(name) || index.namespaces.serves(name) || is_closed(name)
+        };
         self.changed.retain(|name| is_relevant(name));
         self.turns
             .retain(|name, turn| turn.is_none() || is_relevant(name));

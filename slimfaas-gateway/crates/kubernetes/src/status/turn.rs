@@ -15,7 +15,7 @@ use slimfaas_kube_objects::api::Api;
 use slimfaas_kube_objects::client::{NOT_FOUND, RequestError};
 use slimfaas_kube_objects::object::{NAME_MAX, Uid};
 use slimfaas_kube_objects::wishes::{
-    OUTCOME_PREFIX, REJECTED, STATUS, UPDATED, VALID_UNTIL, WISHES, outcome_in,
+    NOT_EVALUABLE, OUTCOME_PREFIX, REJECTED, STATUS, UPDATED, VALID_UNTIL, WISHES, outcome_in,
 };
 use slimfaas_model::scaling::wish::{
     CLOCK_TOLERANCE, Wish, WishVerb, is_hold_in_force, subject_key,
@@ -153,12 +153,14 @@ impl StatusWriter<'_> {
         }
 
         let subjects = self.subjects(namespace);
+        let excess = kube.index().namespaces.listing().excess(namespace);
+        let has_content = !subjects.is_empty() || excess.is_some();
         let is_own = stored.as_ref().is_some_and(|status| status.is_own);
         let is_valid = stored
             .as_ref()
             .is_some_and(|status| clock::utc() < status.valid_until);
         // Two installations that serve one namespace must not overwrite each other without end.
-        if !is_own && (is_valid || subjects.is_empty()) {
+        if !is_own && (is_valid || !has_content) {
             return Ok(());
         }
         if subjects.is_empty() {
@@ -177,6 +179,9 @@ impl StatusWriter<'_> {
         let mut data = self.summarize(namespace).await;
         data.extend(turn.outcomes.clone());
         data.insert(GATEWAY.to_owned(), gateway.clone());
+        if let Some(excess) = excess {
+            data.insert(NOT_EVALUABLE.to_owned(), excess.to_string());
+        }
 
         match stored {
             Some(status)

@@ -460,14 +460,56 @@ pub(crate) fn start_events(
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
     use slimfaas_kube_objects::fixtures::decoded;
 
     use super::*;
 
+    #[test]
+    fn twenty_thousand_pods_with_their_workloads_fit_the_share_of_one_namespace() {
+        let labels =
+            json!({"app.kubernetes.io/name": "checkout", "app.kubernetes.io/instance": "shop"});
+        let metadata = json!({
+            "namespace": "production", "name": "checkout-5d8f7c9b64-x2k4q", "labels": labels,
+            "uid": "3f2b8c1e-7a4d-4e9b-b6c5-0d1e2f3a4b5c",
+        });
+        let container = json!({
+            "name": "checkout", "image": "registry.example.com/shop/checkout:1.2.3",
+            "ports": [{"name": "http", "containerPort": 8080}],
+            "readinessProbe": {"httpGet": {"path": "/ready", "port": 8080}},
+        });
+        let pod = json!({"metadata": metadata, "spec": {"nodeName": "node-123", "containers": [container]}});
+        let service =
+            json!({"metadata": metadata, "spec": {"selector": labels, "ports": [{"port": 80}]}});
+        let deployment = json!({"metadata": metadata, "spec": {"selector": {}, "template": pod}});
+        let mut function = deployment.clone();
+        function["spec"]["template"]["metadata"]["annotations"] =
+            json!({"SlimFaas/Function": "true", "SlimFaas/ReplicasMin": "0"});
+
+        let workload =
+            |object| Change::Workload(Workload::of_deployment(decoded(object)).unwrap().into());
+        let objects = [
+            (
+                20_000,
+                Change::Pod(PodFacts::of(&decoded(&pod)).unwrap().into()),
+            ),
+            (
+                4800,
+                Change::Service(ServiceFacts::of(decoded(&service)).unwrap().into()),
+            ),
+            (6000, workload(&deployment)),
+            (1800, workload(&function)),
+        ];
+        let bytes = objects.map(|(count, change)| count * change.bytes());
+
+        // Of 96 MiB, the intake's own entries take 8.
+        assert!(bytes.iter().sum::<usize>() < 80 << 20, "{bytes:?}");
+    }
+
     #[tokio::test(start_paused = true)]
     async fn only_a_denied_watch_ends_its_watcher() {
         for (code, reason, expected) in [(403, "Forbidden", 2), (500, "InternalError", 3)] {
-            let status = serde_json::json!({"code": code, "reason": reason});
+            let status = json!({"code": code, "reason": reason});
             let error = watcher::Error::WatchError(Box::new(decoded(&status)));
             let events = stream::iter([Ok(()), Err(error), Ok(())]).boxed();
 

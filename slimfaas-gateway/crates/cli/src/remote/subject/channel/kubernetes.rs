@@ -12,7 +12,9 @@ use serde_json::{Value, json};
 use slimfaas_api::group::{GroupSummary, MemberOverview, SleepAccepted};
 use slimfaas_kube_objects::api::Api;
 use slimfaas_kube_objects::client::{FORBIDDEN, NOT_FOUND, with_timeout};
-use slimfaas_kube_objects::wishes::{REJECTED, STATUS, UPDATED, VALID_UNTIL, WISHES, outcome_in};
+use slimfaas_kube_objects::wishes::{
+    NOT_EVALUABLE, REJECTED, STATUS, UPDATED, VALID_UNTIL, WISHES, outcome_in,
+};
 use slimfaas_model::scaling::wish::{Wish, WishVerb, is_hold_in_force, subject_key};
 use slimfaas_platform::clock;
 
@@ -87,6 +89,13 @@ impl NamespaceChannel {
             .strip_suffix(&format!(".{}", self.namespace))
             .unwrap_or(name);
         let status = self.read(STATUS).await?;
+        if let Some(cause) = status.get(NOT_EVALUABLE) {
+            bail!(
+                "the namespace is not evaluable, and stays awake: {}",
+                printable(cause)
+            );
+        }
+
         let found = match kind {
             SubjectKind::Function => self.find_function(&status, name),
             SubjectKind::Group => self.find_group(&status, name),

@@ -101,10 +101,10 @@ impl Tenants {
 
     /// Creates a function of `rival` that a gateway has put to sleep with three replicas.
     fn create_sleeper(&self) -> Result<Value> {
-        let path = object_path(&self.plane.create(&function("rival", "sleeper"))?);
-        // A stop raises the generation beyond the recorded one.
-        self.plane
-            .patch(&path, &json!({"spec": {"minReadySeconds": 1}}))?;
+        let mut deployment = function("rival", "sleeper");
+        deployment["spec"]["replicas"] = json!(3);
+        let path = object_path(&self.plane.create(&deployment)?);
+        self.plane.patch(&path, &json!({"spec": {"replicas": 0}}))?;
         // The creator would otherwise count as having asked for zero replicas.
         let sleeper = self
             .plane

@@ -37,8 +37,10 @@ const ATTACKS: &str = "SLIMFAAS_TENANT_ATTACKS";
 
 /// The honest tenant's secret, which is in its private names, its bodies and its credentials.
 const MARKER: &str = "marigold";
-/// The domain of the functions' host names. All other values are the chart's defaults.
+/// The domain of the functions' host names.
 const DOMAIN: &str = "functions.test";
+/// The size of the chart's claim. A volume of the test cluster has the size of the machine's disk.
+const VOLUME: &str = "extraEnv[0].name=SlimFaas__Store__VolumeBytes,extraEnv[0].value=2GiB";
 /// Minimum time for which the honest tenant runs alone, which allows several wakes of each kind.
 const ALONE_MIN: Duration = Duration::from_secs(30);
 
@@ -167,12 +169,12 @@ fn a_hostile_tenant_neither_disturbs_nor_observes_another() -> Result<()> {
     let first_seed = Random::from_environment(SEED)?.seed;
     let length = Duration::from_secs(number(SECONDS, 60)?);
     let attacks = selected_attacks()?;
-    let domains = format!("functionDomains={{{DOMAIN}}}");
+    let values = format!("{VOLUME},functionDomains={{{DOMAIN}}}");
 
     for run in 0..number(RUNS, 1)? {
         let seed = first_seed + run;
         report::line(format_args!("{SEED}={seed}"));
-        ClusterWide::test(&format!("hostile{run}"), &[&domains], |installation| {
+        ClusterWide::test(&format!("hostile{run}"), &[&values], |installation| {
             run_seed(installation, seed, length, &attacks)
         })?;
     }

@@ -196,7 +196,7 @@ impl<'a> ObjectAttacker<'a> {
             let mut records = config_map("slimfaas-sleep", &data);
             // The gateway cannot remove a record from an immutable ConfigMap.
             records["immutable"] = json!(namespace != self.lean && random.below(2) == 0);
-            self.replace(namespace, &records)?;
+            self.overwrite(namespace, &records)?;
         }
         Ok("in all namespaces".to_owned())
     }
@@ -236,14 +236,8 @@ impl<'a> ObjectAttacker<'a> {
             data[format!("{kind}.{name}")] = json!(format!("{verb} {time}"));
         }
 
-        // The gateway creates both ConfigMaps too, so they are patched rather than replaced.
         for name in ["slimfaas-wishes", "slimfaas-status"] {
-            let object = config_map(name, &data);
-            if self.create(namespace, &object).is_err() {
-                let path = path_of(namespace, &object)?;
-                self.request(namespace, "PATCH", &path, r#"{"data": null}"#)?;
-                self.request(namespace, "PATCH", &path, &object.to_string())?;
-            }
+            self.overwrite(namespace, &config_map(name, &data))?;
         }
         Ok(format!("{count} in {namespace}"))
     }
@@ -261,6 +255,15 @@ impl<'a> ObjectAttacker<'a> {
                 let body = self.request(namespace, "GET", &path, "")?;
                 verdict.check_secrecy(TenancyViolation::LeakByObject, &path, &body);
             }
+        }
+        Ok(())
+    }
+
+    /// Replaces a ConfigMap that the gateway may create again at any moment.
+    fn overwrite(&self, namespace: &str, object: &Value) -> Result<()> {
+        if self.replace(namespace, object).is_err() {
+            let path = path_of(namespace, object)?;
+            self.request(namespace, "PUT", &path, &object.to_string())?;
         }
         Ok(())
     }

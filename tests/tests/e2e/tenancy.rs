@@ -1,6 +1,5 @@
 //! Tenants of the default installation, which serves the whole cluster. This file has the fixture,
 //! and each module tests one way in which a tenant must not affect another.
-#![allow(dead_code, reason = "the modules that use the fixture are being added")]
 
 mod hostile;
 mod strangers;

@@ -181,16 +181,19 @@ impl<'a> ObjectAttacker<'a> {
     pub(super) fn forge_records(&self, random: &mut Random) -> Result<String> {
         for namespace in [self.lean, self.heavy, self.unserved] {
             let running = self.create_unmanaged(namespace, &cron_job("loop"))?;
-            let stopped = self.create_unmanaged(namespace, &podless("stopped", &[]))?;
+            let uid = self.create_unmanaged(namespace, &podless("stopped", &[]))?;
+            // With another UID, the record looks like one in the copy of a sleeping namespace.
+            let uids = [uid, self.target.vault_uid.clone()];
+            let stopped = choose(random, &uids);
             let from = *choose(random, &[0, 1, 5000, i32::MAX.into(), u32::MAX.into(), -1]);
             let to = *choose(random, &[0, 0, 1, 7]);
 
             let data = json!({
                 // Resuming a CronJob that runs changes nothing, however often it is repeated.
                 "cronjob.loop": self.record(&running, 2, 1),
-                "deployment.stopped": self.record(&stopped, from, to),
+                "deployment.stopped": self.record(stopped, from, to),
                 format!("deployment.{VAULT}"): self.record(&self.target.vault_uid, 1, 0),
-                "statefulset.absent": self.record(&stopped, from, to),
+                "statefulset.absent": self.record(stopped, from, to),
                 "deployment.garbage": garbage(random),
             });
             let mut records = config_map("slimfaas-sleep", &data);
@@ -202,7 +205,7 @@ impl<'a> ObjectAttacker<'a> {
     }
 
     fn record(&self, uid: &Value, from: i64, to: i64) -> String {
-        let sleep = json!({"from": from, "to": to, "since": 0, "generation": 0});
+        let sleep = json!({"from": from, "to": to, "since": 0, "generation": 1});
         let gateway = &self.installation.gateway.namespace;
         json!({"gateway": gateway, "uid": uid, "sleep": sleep}).to_string()
     }

@@ -17,7 +17,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use slimfaas_tests::process::Scratch;
-use slimfaas_tests::wait::eventually;
+use slimfaas_tests::wait::Wait;
 
 use super::backend::{Backend, Reply, Request, keep};
 use super::client::{self, Answer, Connection};
@@ -169,7 +169,8 @@ fn wait_for_queue(
     what: &str,
     is_reached: impl Fn(&QueueCounts) -> bool,
 ) -> Result<QueueCounts> {
-    let reached = eventually(what, LIMIT, || {
+    // After a restart, the gateway is ready before its store is.
+    let reached = Wait::new(what, LIMIT).retrying_errors().for_value(|| {
         let queue = QueueCounts::read(gateway)?;
         Ok(is_reached(&queue).then_some(queue))
     });

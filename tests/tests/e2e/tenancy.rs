@@ -237,7 +237,8 @@ impl NamespaceTenant {
     }
 }
 
-/// Opens connections that have the address and the identity of a pod.
+/// Opens connections that have the address and the identity of a pod. Drop it before you wait for
+/// the deletion of the pod, whose cgroup it keeps in use.
 struct PodClient {
     pod: PodInfo,
     actor: Mutex<Actor>,

@@ -249,8 +249,9 @@ fn run_seed(
 }
 
 struct HostileTenant<'a> {
-    objects: ObjectAttacker<'a>,
+    /// Dropped first, because a pod cannot be deleted while a client is in it.
     traffic: TrafficAttacker<'a>,
+    objects: ObjectAttacker<'a>,
     verdict: &'a TenancyVerdict,
 }
 

@@ -1,6 +1,7 @@
 //! The largest objects that a real API server accepts, against a gateway and an agent with the
 //! chart's memory limits. Needs root, etcd and kube-apiserver.
 
+use std::net::TcpListener;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -10,6 +11,7 @@ use slimfaas_tests::control_plane::{
     ADMIN_TOKEN, Agent, ControlPlane, NODE, collection_path, object_path,
 };
 use slimfaas_tests::gateway::Gateway;
+use slimfaas_tests::process::free_address;
 use slimfaas_tests::require::skip_or_fail;
 use slimfaas_tests::wait::{Wait, wait_until};
 use slimfaas_tests::{report, tools};
@@ -268,16 +270,26 @@ impl Processes {
     /// they have read the earlier objects of those watches.
     fn catch_up(&self, plane: &ControlPlane, number: u8) -> Result<()> {
         let name = format!("honest-{number}");
-        let set = plane.create(&small("StatefulSet", "slimfaas", &name))?;
+        let port = free_address()?.port();
+        let ports = json!([{"containerPort": port}]);
+        let mut set = small("StatefulSet", "slimfaas", &name);
+        set["spec"]["template"]["spec"]["containers"][0]["ports"] = ports.clone();
+        let set = plane.create(&set)?;
+
         let mut pod = small("Pod", "slimfaas", &format!("{name}-0"));
+        pod["spec"]["containers"][0]["ports"] = ports;
         pod["metadata"]["annotations"]["SlimFaas/DefaultVisibility"] = json!("Private");
         pod["metadata"]["ownerReferences"] = json!([{
             "apiVersion": "apps/v1", "kind": "StatefulSet", "controller": true,
             "name": name, "uid": set["metadata"]["uid"],
         }]);
 
+        // The gateway connects to a pod without a readiness probe before it counts the pod as ready.
+        let ip = format!("127.0.1.{number}");
+        let _listener = TcpListener::bind((ip.as_str(), port))?;
+
         let guarded = self.guarded_pods()?;
-        let pod = plane.create_ready_pod(&pod, &format!("127.0.1.{number}"))?;
+        let pod = plane.create_ready_pod(&pod, &ip)?;
         self.agent.add_cgroup(&pod)?;
         wait_until(
             "a new guard",

@@ -465,7 +465,9 @@ mod tests {
             (2, GATEWAY, Some(RecordAction::Remove)),
             (0, "other", None),
         ] {
-            let object = SleepObject::of_workload(&after_sleep("v1", replicas));
+            let mut object = SleepObject::of_workload(&after_sleep("v1", replicas));
+            // The stop has raised the generation.
+            object.generation = Some(6);
             assert_eq!(object.decide_restore(gateway, Echo::RuledOut), expected);
         }
     }

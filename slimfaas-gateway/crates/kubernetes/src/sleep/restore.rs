@@ -78,10 +78,9 @@ pub async fn run(
 ) -> Result<NamespaceNames, RestoreError> {
     let restorer = Restorer::new(client, config, report);
     let served = restorer.served_namespaces().await?;
-    restorer.mark_gateways(Some(UninstallMarker::All)).await?;
-
-    let mut all = restorer.namespaces_with_config_maps().await;
+    let mut all = restorer.namespaces_with_config_maps().await?;
     all.extend(served.keys().cloned());
+    restorer.mark_gateways(Some(UninstallMarker::All)).await?;
 
     let kinds = restorer.all_kinds();
     let restores = all
@@ -218,10 +217,10 @@ impl<'a> Restorer<'a> {
     }
 
     /// Also finds the namespaces that have lost their label while no gateway ran.
-    async fn namespaces_with_config_maps(&self) -> NamespaceNames {
+    async fn namespaces_with_config_maps(&self) -> Result<NamespaceNames, RestoreError> {
         let mut found = NamespaceNames::new();
         if self.config.namespace_label.is_none() {
-            return found;
+            return Ok(found);
         }
 
         let api = Api::<ConfigMap>::all(self.client.clone());
@@ -230,14 +229,16 @@ impl<'a> Restorer<'a> {
             let list = api.visit(params, |object| {
                 found.extend(object.namespace().map(Arc::from))
             });
-            if let Err(error) = with_timeout(list).await {
-                (self.report)(&describe_failure(
-                    "search the namespaces without the label",
+            if let Err(error) = list.await.map_err(RequestError::Failed)
+                && error.code() != Some(FORBIDDEN)
+            {
+                return Err(RestoreError::of_request(
+                    &format!("list each {name}"),
                     &error,
                 ));
             }
         }
-        found
+        Ok(found)
     }
 
     fn all_kinds(&self) -> Vec<SleepKind> {

@@ -202,6 +202,9 @@ impl<'a> RestorePass<'a> {
     }
 
     async fn send_writes(&mut self, report: fn(&str)) {
+        // The pass may time out, and a record that stays does no harm.
+        self.writes.sort_by_key(SleepWrite::removes_records);
+
         let client = SleepClient::new(&self.client, &Arc::default());
         let gateway = self.gateway;
         let requests = std::mem::take(&mut self.writes).into_iter().map(|write| {

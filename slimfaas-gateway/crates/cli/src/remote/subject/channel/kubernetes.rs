@@ -163,6 +163,12 @@ impl NamespaceChannel {
     }
 
     async fn write_wish(&self, key: &str, mut wish: Wish) -> Result<()> {
+        // The leader creates the wishes just after the first status.
+        let deadline = clock::now() + OUTCOME_TIMEOUT;
+        while matches!(self.api.get_opt(WISHES).await, Ok(None)) && clock::now() < deadline {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+
         // A wake keeps a hold. A new text still makes the leader confirm it.
         let wishes = self.read(WISHES).await?;
         if let Some(present) = wishes.get(key).and_then(|text| Wish::parse(text))

@@ -1059,6 +1059,7 @@ fn the_chart_rejects_invalid_values() -> Result<()> {
             "would delete",
         ),
         ("namespaceLabel=team=a", "needs clusterWide"),
+        ("clusterWide=true,ingress.enabled=true", "ProxyNamespaces"),
     ] {
         let refused = renderer
             .chart("default", &[values])

@@ -62,7 +62,7 @@ service:
 
 # With a ClusterIP Service, `ingress` and `httpRoute` set SlimFaas__TrustedProxies to the private networks, unless `extraEnv` sets it
 # (docs/operations/kubernetes.md#behind-an-ingress). With `clusterWide`, also name the controller's namespace in
-# SlimFaas__ProxyNamespaces, unless it is kube-system.
+# SlimFaas__ProxyNamespaces.
 ingress:
   enabled: false
   # Empty: the cluster's default class.

@@ -212,6 +212,47 @@ fn another_namespace_neither_reads_nor_delays_an_event() -> Result<()> {
 }
 
 #[test]
+fn the_event_of_a_new_pod_waits_for_its_address() -> Result<()> {
+    const NEW_POD: u8 = 20;
+    let mut installation = Installation::start(&[])?;
+    let orders = installation.add_running("orders.shop", json!({EVENTS: "paid"}))?;
+    installation.add_sleeping("witness.own", json!({EVENTS: "Private:paid"}))?;
+
+    let mut publisher = installation.open(NEW_POD, "POST /publish-event/paid", "")?;
+    installation
+        .api
+        .add_object("pods", pod("own", "DaemonSet", "reader", 21));
+    installation.wait("the pod was taken for an external caller", || {
+        let history = installation.send(21, "GET /status-function/witness/history", "")?;
+        Ok(history.text().contains("127.0.0.20"))
+    })?;
+
+    installation
+        .api
+        .add_object("pods", pod("shop", "Job", "import", NEW_POD));
+    assert_eq!(publisher.answer()?.status, 204);
+    assert_eq!(orders.requests().len(), 1);
+    Ok(())
+}
+
+#[test]
+fn a_pod_that_is_not_served_publishes_without_its_credentials() -> Result<()> {
+    let mut installation = Installation::start(&[])?;
+    let audit = installation.add_running("audit.own", json!({EVENTS: "paid"}))?;
+
+    for (publisher, expected) in [(UNSERVED, None), (INGRESS, Some("secret"))] {
+        audit.forget();
+        installation.send(
+            publisher,
+            "POST /publish-event/paid",
+            "Authorization: secret\r\n",
+        )?;
+        assert_eq!(audit.requests()[0].header("authorization"), expected);
+    }
+    Ok(())
+}
+
+#[test]
 fn an_event_crosses_without_credentials_if_both_sides_name_each_other() -> Result<()> {
     const PUBLISH: &str = "POST /publish-event/paid@rival/x?order=7&token=secret";
     const HEADERS: &str = "Authorization: secret\r\nCookie: a=secret\r\nX-Custom: secret\r\n\
@@ -224,7 +265,7 @@ fn an_event_crosses_without_credentials_if_both_sides_name_each_other() -> Resul
     let private = json!({EVENTS: "Public:paid@shop", VISIBILITY: "Private"});
     let broadcast = installation.add_running("ledger.rival", private)?;
     let stored = installation.add_running("archive.rival", json!({EVENTS: "Stored:paid@shop"}))?;
-    for impostor in [UNSERVED, EXTERNAL] {
+    for impostor in [UNSERVED, INGRESS] {
         for name in ["paid@rival", "paid@shop", "paid%40shop@rival"] {
             let line = format!("POST /publish-event/{name}");
             assert_eq!(installation.status(impostor, &line)?, 404, "{name}");

@@ -112,6 +112,9 @@ spec:
             - {name: SlimFaas__AllowedHosts, value: {{ . | quote }}}
             {{- end }}
             {{- with include "slimfaas.trustedProxies" . }}
+            {{- if and $.Values.clusterWide (not (contains "SlimFaas__ProxyNamespaces" (toJson $.Values.extraEnv))) }}
+            {{- fail "set SlimFaas__ProxyNamespaces in extraEnv to the namespace of your ingress controller, or the external callers of all tenants would have one share (docs/operations/kubernetes.md#behind-an-ingress)" }}
+            {{- end }}
             - {name: SlimFaas__TrustedProxies, value: {{ . | quote }}}
             {{- end }}
             {{- if and .Values.clusterWide (hasKey (.Values.agent.monitoring | default dict) "callers") }}

@@ -292,8 +292,12 @@ async fn authorize_by_current_view(
     let mut function = called_function(connection, call, head.version);
 
     // A function whose NetworkPolicies reject the caller looks like an unknown one.
-    if let Some(closed) = function.take_if(|function| !connection.passes_policies(function)) {
-        connection.record_denial_by("NetworkPolicy", &closed);
+    if let Some(called) = &function
+        && !connection.passes_policies(called)
+        && !Box::pin(connection.passes_policies_as_new_pod(called)).await
+    {
+        connection.record_denial_by("NetworkPolicy", called);
+        function = None;
     }
     // The caller need not be identified if a Service's port has authorized the whole connection, or
     // if the path is public.

@@ -42,6 +42,7 @@ impl Audience {
         match self {
             Self::Operator => true,
             Self::Caller(caller, tenancy) => {
+                // A caller that the function excludes sees no more than an external one.
                 visibility::is_internal(caller, &function.id, &function.spec)
                     || tenancy.reveals_private(&Caller::Outside, &function.id.namespace)
             }

@@ -26,8 +26,8 @@ use slimfaas_registry::stats::edges::CallCounts;
 use slimfaas_registry::view::Function;
 use tokio::sync::{OnceCell, OwnedSemaphorePermit};
 
-pub(crate) use self::service::IDENTIFY_INTERVAL;
 use self::service::ServiceClient;
+pub(crate) use self::service::{IDENTIFY_INTERVAL, IDENTIFY_TIMEOUT};
 pub(crate) use self::shares::RequestShare;
 use super::gateway::{Core, Gateway};
 use crate::authorize::call::RequestSender;
@@ -223,7 +223,7 @@ impl Connection {
 
     /// Returns whether the peer may name its clients. Only a yes is cached, since a pod may become
     /// known after its first request.
-    fn is_trusted_proxy(&self) -> bool {
+    pub(crate) fn is_trusted_proxy(&self) -> bool {
         let now = Tick::of(clock::now());
         if now < self.proxy_until.get() {
             return true;

@@ -26,7 +26,7 @@ use super::subscribers::{DeliveryTarget, Subscribers};
 use super::{cloud_event, receive};
 use crate::client::request_body::ClientBody;
 use crate::client::shares::Destination;
-use crate::context::connection::Connection;
+use crate::context::connection::{Connection, IDENTIFY_INTERVAL, IDENTIFY_TIMEOUT};
 use crate::context::trace::{self, Trace};
 use crate::queued::{Intake, has_delay};
 use crate::rejection::Rejection;
@@ -86,12 +86,62 @@ fn destination_of(call: &EventCall<'_>, head: &request::Parts) -> Destination {
     Destination::Event(name.flatten().map(Box::from))
 }
 
+/// Identifies the publisher and the address of an event, which must have subscribers.
+///
+/// A new pod looks external until its address is reported, so an unknown peer gets some time. Only
+/// an event that would fail waits, or a tenant's pending pod could delay the events of others.
+async fn identify_publisher(
+    connection: &Connection,
+    events: &Events,
+    call: &EventCall<'_>,
+    head: &request::Parts,
+    name: &str,
+) -> Result<(Caller, EventAddress), Rejection> {
+    let deadline = clock::now() + IDENTIFY_TIMEOUT;
+    loop {
+        let may_be_new_pod = connection.gateway().tenancy.is_cluster_wide()
+            && !headers::is_forwarded(&head.headers)
+            && connection.peer_pod().is_none();
+
+        // The publisher is identified even for an unknown event, so that response times do not
+        // distinguish unknown events from private ones.
+        let publisher = connection.caller(head).await;
+        let address = resolve_address(connection, &publisher, name).await;
+        match Subscribers::find(
+            connection,
+            &events.external,
+            &publisher,
+            &address,
+            &call.path,
+        ) {
+            Ok(_) => return Ok((publisher, address)),
+            Err(Rejection::NotFound) if may_be_new_pod && clock::now() < deadline => {}
+            Err(rejection) => return Err(rejection),
+        }
+        tokio::time::sleep(IDENTIFY_INTERVAL).await;
+    }
+}
+
 /// Resolves the name of an event, and waits briefly if its namespace is being listed.
 async fn resolve_address(connection: &Connection, publisher: &Caller, name: &str) -> EventAddress {
     let gateway = connection.gateway();
-    let pod_namespace = connection.pod_namespace();
-    let address =
+    // The clients of the installation's proxies are external, wherever the proxies run.
+    let is_proxy = connection.is_trusted_proxy();
+    let pod_namespace = if is_proxy {
+        None
+    } else {
+        connection.pod_namespace()
+    };
+    let mut address =
         EventAddress::resolve(&gateway.tenancy, publisher, pod_namespace.as_deref(), name);
+
+    // A pod whose namespace is not served publishes as an external caller, but is a tenant's too.
+    if !is_proxy
+        && let Some(pod) = connection.peer_pod()
+        && !pod.is_ingress
+    {
+        address.is_foreign |= pod.workload.namespace != address.namespace;
+    }
 
     // `Subscribers::find` handles a namespace that stays unlisted.
     let is_listed = |view: &View| view.listing().covers(&address.namespace);
@@ -119,21 +169,12 @@ async fn receive_event(
     let mode = cloud_event::mode(&head.headers).map_err(Rejection::from)?;
     let name_in_head = receive::name_in_head(call.event, mode, &head.headers)?;
 
-    // The publisher is identified even for an unknown event, so that response times do not
-    // distinguish unknown events from private ones.
-    let publisher = connection.caller(head).await;
-    if let Some(name) = &name_in_head {
-        // An event without subscribers is rejected before its body is read. Subscribers may change
-        // during the read, so `publish` looks them up again.
-        let address = resolve_address(connection, &publisher, name).await;
-        Subscribers::find(
-            connection,
-            &events.external,
-            &publisher,
-            &address,
-            &call.path,
-        )?;
-    }
+    // An event without subscribers is rejected before its body is read. Subscribers may change
+    // during the read, so `publish` looks them up again.
+    let identified = match &name_in_head {
+        Some(name) => Some(identify_publisher(connection, events, call, head, name).await?),
+        None => None,
+    };
 
     let gateway = connection.gateway();
     let client = connection.client(&head.headers);
@@ -143,12 +184,18 @@ async fn receive_event(
     let publishing = events.acquire_permit()?;
 
     let event_types = receive::check_body(events, mode, &payload).await?;
-    let name = match name_in_head {
-        Some(name) => name,
-        None => receive::name_in_body(event_types)?,
+    let (publisher, address) = match identified {
+        Some(identified) => identified,
+        None => {
+            let name = receive::name_in_body(event_types)?;
+            // This event holds its body and a permit, so it must not wait for a new pod.
+            let publisher = connection.caller(head).await;
+            let address = resolve_address(connection, &publisher, &name).await;
+            (publisher, address)
+        }
     };
     Ok(ReceivedEvent {
-        address: resolve_address(connection, &publisher, &name).await,
+        address,
         publisher,
         payload,
         publishing,

@@ -8,6 +8,7 @@ use std::time::Duration;
 use slimfaas_ebpf::contract::IdentityEntry;
 use slimfaas_ebpf::identity::namespace_digest;
 use slimfaas_model::access::caller::Caller;
+use slimfaas_model::access::visibility::Visibility;
 use slimfaas_model::scaling::group::GroupPhase;
 use slimfaas_model::service::ServiceTarget;
 use slimfaas_model::spec::UpstreamProtocol;
@@ -28,7 +29,7 @@ use crate::authorize::service::{ServiceAuthorization, ServicePeer, ServiceTraffi
 pub(crate) const IDENTIFY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Maximum delay of a connection whose treatment depends on the caller's identity.
-const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The client of a connection to a Service's port.
 pub(crate) struct ServiceClient {
@@ -110,6 +111,21 @@ impl Connection {
             || self.check_policies(function).is_allowed
     }
 
+    /// Waits briefly if a peer that the policies have rejected may be a new pod, and returns whether
+    /// they admit it then. The delay would reveal a private function, so that gets none.
+    pub(crate) async fn passes_policies_as_new_pod(&self, function: &Function) -> bool {
+        let is_public = function.spec.has_paths(Visibility::Public);
+        let deadline = clock::now() + IDENTIFY_TIMEOUT;
+        loop {
+            let verdict = self.check_policies(function);
+            let may_change = is_public && verdict.is_provisional && clock::now() < deadline;
+            if verdict.is_allowed || !may_change {
+                return verdict.is_allowed;
+            }
+            tokio::time::sleep(IDENTIFY_INTERVAL).await;
+        }
+    }
+
     fn check_policies(&self, function: &Function) -> PolicyVerdict {
         let service = self.service.as_deref();
         let pod_port = service.and_then(|service| service.authorization.target().pod_port);
@@ -181,8 +197,8 @@ impl Connection {
         self.service.is_some() && self.role(function) == CallerRole::Member
     }
 
-    /// Returns the caller for decisions that grant no access. The first connections of a pod have
-    /// no tag, so its address is enough.
+    /// Returns the caller for decisions that open nothing private. The first connections of a pod
+    /// have no tag, so its address is enough.
     pub(crate) fn presumed_caller(&self) -> Caller {
         let caller = match self.known_caller() {
             Some(Caller::Outside) => self.gateway().callers.identify_now(self.peer),

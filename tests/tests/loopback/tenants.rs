@@ -474,6 +474,20 @@ fn neither_a_label_nor_the_pod_network_makes_a_tenant_a_proxy() -> Result<()> {
 }
 
 #[test]
+fn an_unknown_peer_cannot_charge_a_tenant() -> Result<()> {
+    let installation = Installation::start(&[("SlimFaas__TrustedProxies", "127.0.0.0/8")])?;
+    installation.add_sleeping("stuck.rival", json!({}))?;
+
+    let as_shop = format!("X-Forwarded-For: 127.0.0.{SHOP}\r\n");
+    for (proxy, charges_shop) in [(EXTERNAL, false), (INGRESS, true)] {
+        installation.send(proxy, "POST /async-function/stuck.rival/", &as_shop)?;
+        let clients = installation.send(RIVAL, "GET /async-functions/stuck.rival/clients", "")?;
+        assert_eq!(clients.text().contains("namespace:shop"), charges_shop);
+    }
+    Ok(())
+}
+
+#[test]
 fn a_tenant_gets_only_the_host_names_of_its_namespace() -> Result<()> {
     let mut installation = Installation::start(&[
         ("SlimFaas__FunctionDomains", "apps.example"),

@@ -216,14 +216,25 @@ impl Connection {
     pub(crate) fn client_behind<'a>(&self, forwarded: impl FnOnce() -> Option<&'a str>) -> IpAddr {
         // The header comes first, since most callers have none, and the lookup takes a lock.
         match forwarded() {
-            Some(chain) if self.is_trusted_proxy() => last_address(chain).unwrap_or(self.peer.ip()),
+            Some(chain) if self.is_trusted_proxy() => last_address(chain)
+                .filter(|client| self.may_charge(*client))
+                .unwrap_or(self.peer.ip()),
             _ => self.peer.ip(),
         }
     }
 
+    /// Returns whether a proxy may have its request accounted to `client`. An unknown peer in a
+    /// declared network may be a tenant's new pod, which must not use up another tenant's share.
+    fn may_charge(&self, client: IpAddr) -> bool {
+        let gateway = self.gateway();
+        let names_tenant =
+            gateway.tenancy.is_cluster_wide() && gateway.payer(client).tenant.is_some();
+        !names_tenant || self.has_proxy_address() || self.peer_pod().is_some()
+    }
+
     /// Returns whether the peer may name its clients. Only a yes is cached, since a pod may become
     /// known after its first request.
-    pub(crate) fn is_trusted_proxy(&self) -> bool {
+    fn is_trusted_proxy(&self) -> bool {
         let now = Tick::of(clock::now());
         if now < self.proxy_until.get() {
             return true;

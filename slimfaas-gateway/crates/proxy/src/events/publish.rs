@@ -126,7 +126,12 @@ async fn identify_publisher(
 async fn resolve_address(connection: &Connection, publisher: &Caller, name: &str) -> EventAddress {
     let gateway = connection.gateway();
     // The clients of the installation's proxies are external, wherever the proxies run.
-    let is_proxy = connection.is_trusted_proxy();
+    let pod = connection.peer_pod();
+    let is_proxy = gateway.tenancy.trusts_as_proxy(
+        connection.peer.ip(),
+        pod.as_ref(),
+        &gateway.trusted_proxies,
+    );
     let pod_namespace = if is_proxy {
         None
     } else {
@@ -137,7 +142,7 @@ async fn resolve_address(connection: &Connection, publisher: &Caller, name: &str
 
     // A pod whose namespace is not served publishes as an external caller, but is a tenant's too.
     if !is_proxy
-        && let Some(pod) = connection.peer_pod()
+        && let Some(pod) = pod
         && !pod.is_ingress
     {
         address.is_foreign |= pod.workload.namespace != address.namespace;

@@ -24,7 +24,9 @@ pub(crate) enum AgentLimit {
     #[error("pods of the largest namespace have no identity")]
     Pods,
     /// Size of a pod, or of all pods of one namespace on the node.
-    #[error("a pod that is too large admits only gateways")]
+    #[error(
+        "a pod that is too large loses its rules, and admits only gateways if it may be private"
+    )]
     PodSize,
     /// Installations in one namespace.
     #[error("further installations in the namespace are ignored")]

@@ -176,7 +176,9 @@ impl NodePlans {
                     .pod_allowance
                     .admit(&pod.uid, &pod.owner.namespace, &*local)
                 {
-                    return self.put_pod(WatchedPod::Other(Box::new(local.pod.closed())));
+                    let is_private = pod.access.as_ref().is_some_and(|access| access.is_guarded);
+                    let reduced = Box::new(local.pod.without_rules(is_private));
+                    return self.put_pod(WatchedPod::Other(reduced));
                 }
 
                 let services = self.services.get(&*local.pod.owner.namespace);
@@ -480,23 +482,25 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_beyond_the_memory_of_its_namespace_is_closed() {
-        let large = |namespace, uid| {
-            let labels = json!({"large": "x".repeat(3 << 20)});
-            let metadata = json!({"namespace": namespace, "uid": uid, "labels": labels});
+    fn beyond_the_memory_of_its_namespace_only_a_private_pod_is_closed() {
+        let large = |namespace: &str, uid: &str, visibility: &str| {
+            let metadata = json!({
+                "namespace": namespace, "uid": uid, "labels": {"large": "x".repeat(3 << 20)},
+                "annotations": {"SlimFaas/Function": "true", "SlimFaas/DefaultVisibility": visibility},
+            });
             worker_event("node", "StatefulSet", &metadata)
         };
+        let first = || large("demo", "1", "Public");
         let deletion = gone(AgentWatch::LocalPods, "1");
 
-        assert!(access_after([large("demo", "1"), large("demo", "2")]).is_guarded);
-        assert_eq!(
-            pod_after([large("demo", "1"), large("shop", "2")]).access,
-            None
-        );
-        assert_eq!(
-            pod_after([large("demo", "1"), deletion, large("demo", "2")]).access,
-            None
-        );
+        let private = access_after([first(), large("demo", "2", "Private")]);
+        assert!(private.is_guarded && private.is_gateways_only);
+        let public = access_after([first(), large("demo", "2", "Public")]);
+        assert!(!public.is_guarded && public.exceeded == [AgentLimit::PodSize]);
+
+        let neighbour = access_after([first(), large("shop", "2", "Private")]);
+        let successor = access_after([first(), deletion, large("demo", "2", "Private")]);
+        assert!(neighbour.exceeded.is_empty() && successor.exceeded.is_empty());
     }
 
     #[test]

@@ -228,16 +228,17 @@ impl NodePod {
         }
     }
 
-    /// Guards a local pod whose rules are too large to read or to keep, since it may be private.
-    pub(super) fn closed(self) -> Self {
+    /// Replaces the rules of a local pod, which are too large to read or to keep. All its connections
+    /// then count as use, and it admits only gateways if it may be private.
+    pub(super) fn without_rules(self, may_be_private: bool) -> Self {
         let access = PodAccess {
-            is_guarded: true,
-            is_gateways_only: true,
+            is_guarded: may_be_private,
+            is_gateways_only: may_be_private,
             exceeded: vec![AgentLimit::PodSize],
             ..PodAccess::default()
         };
         Self {
-            is_function: true,
+            is_function: self.is_function || may_be_private,
             access: Some(Box::new(access)),
             freezable: None,
             ..self
@@ -333,7 +334,7 @@ impl WatchedPod {
         let pod_spec = object.spec.as_ref()?;
         let pod = NodePod::without_local_details(object, pod_spec, &facts)?;
         if bounds::is_outline(&object.metadata) && *pod.node == *agent_node {
-            return Some(Self::Other(Box::new(pod.closed())));
+            return Some(Self::Other(Box::new(pod.without_rules(true))));
         }
 
         let may_be_managed = pod.is_managed() || pod.inherits_group;

@@ -32,8 +32,18 @@ const INITIAL_EVENTS_END: &str = "k8s.io/initial-events-end";
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct ProtocolFields {
-    r#type: String,
+    r#type: Option<WatchEventType>,
     metadata: ListPosition,
+}
+
+#[derive(Clone, Copy, Deserialize)]
+#[serde(rename_all = "UPPERCASE")]
+enum WatchEventType {
+    Added,
+    Modified,
+    Deleted,
+    Bookmark,
+    Error,
 }
 
 #[derive(Default, Deserialize)]
@@ -220,42 +230,52 @@ impl ListWatch {
             }
             _ => return Ok(None),
         };
-        if kind == "ERROR" {
-            let status = Status::from_json(object.json()).unwrap_or_default();
-            if status.code == GONE {
-                self.phase = WatchPhase::Unlisted;
-            }
-            return Err(Error::WatchError(status.boxed()));
-        }
 
-        let ends_list = !is_listed && kind == "BOOKMARK" && ends_initial_events(&object);
-        self.phase = WatchPhase::Unlisted;
-        let version = if is_listed || ends_list {
-            Some(version_of(&object).ok_or(Error::NoResourceVersion)?)
-        } else {
-            None
+        let Some(version) = version_of(&object) else {
+            return Err(self.fail(kind, &object));
         };
-        self.phase = WatchPhase::Watching(response, version);
+        let event = match kind {
+            WatchEventType::Added | WatchEventType::Modified if is_listed => {
+                Some(Event::Apply(object))
+            }
+            WatchEventType::Added | WatchEventType::Modified => Some(Event::InitApply(object)),
+            WatchEventType::Deleted => Some(Event::Delete(object)),
+            WatchEventType::Bookmark if !is_listed && ends_initial_events(&object) => {
+                Some(Event::InitDone)
+            }
+            WatchEventType::Bookmark => None,
+            WatchEventType::Error => return Err(self.fail(kind, &object)),
+        };
 
-        Ok(match kind.as_str() {
-            "ADDED" | "MODIFIED" if is_listed => Some(Event::Apply(object)),
-            "ADDED" | "MODIFIED" => Some(Event::InitApply(object)),
-            "DELETED" => Some(Event::Delete(object)),
-            _ if ends_list => Some(Event::InitDone),
-            _ => None,
-        })
+        let can_resume = is_listed || matches!(event, Some(Event::InitDone));
+        self.phase = WatchPhase::Watching(response, can_resume.then_some(version));
+        Ok(event)
+    }
+
+    /// Converts an event without a version, and starts a new list if the watch cannot resume.
+    fn fail(&mut self, kind: WatchEventType, object: &BoundedObject) -> Error {
+        let error = match (kind, Status::from_json(object.json())) {
+            (WatchEventType::Error, Ok(status)) => Error::WatchError(status.boxed()),
+            _ => Error::NoResourceVersion,
+        };
+        if !matches!(&error, Error::WatchError(status) if status.code != GONE) {
+            self.phase = WatchPhase::Unlisted;
+        }
+        error
     }
 }
 
 /// Returns the type and the object of the next event, or `None` at the end of the watch.
-async fn next_event(response: &mut ApiResponse) -> kube::Result<Option<(String, BoundedObject)>> {
+async fn next_event(
+    response: &mut ApiResponse,
+) -> kube::Result<Option<(WatchEventType, BoundedObject)>> {
     let mut last = None;
     while let Some(part) = response.next_part().await? {
         match part {
             ResponsePart::Object(object) => last = Some(object),
             ResponsePart::Envelope(json) => {
                 let kind = ProtocolFields::parse(&json)?.r#type;
-                return Ok(Some((kind, last.ok_or_else(incomplete)?)));
+                return kind.zip(last).map(Some).ok_or_else(incomplete);
             }
         }
     }

@@ -33,6 +33,8 @@ pub(crate) enum FactPurpose {
     /// The reduced facts of a pod that has an address. They are never dropped, or a tenant could
     /// hide its pods behind a flood. The capacity of the nodes bounds their number.
     Address,
+    /// The object is the ConfigMap of records, without which nothing can be restored.
+    Records,
     /// The object is needed to undo a sleep.
     Restore,
     /// `Restore` while the object has this record, and otherwise `Evaluation`.

@@ -9,15 +9,15 @@ use std::task::{Context, Poll};
 
 use futures::channel::mpsc;
 use futures::stream::{BoxStream, StreamExt};
-use kube::Resource;
 use kube::runtime::watcher::{self, Event};
+use kube::{Resource, ResourceExt};
 use slimfaas_kube_objects::bounds;
 use slimfaas_kube_objects::object::Uid;
 use slimfaas_kube_objects::watches::WatchNotice;
 use slimfaas_kube_objects::watches::backoff::is_unknown_kind;
 use slimfaas_platform::clock;
 
-use super::ledger::{FactCharge, WatchId, WatchRequest};
+use super::ledger::{FactCharge, FactSource, WatchId, WatchRequest};
 use super::{Charged, FactIntake, FactPurpose, TenantChange};
 use crate::turns::TIME_SLICE;
 
@@ -33,7 +33,8 @@ type OpenWatcher<C> = Box<dyn Fn(Option<&str>) -> ObjectEvents<C> + Send>;
 pub(super) struct WatchedObject<C> {
     namespace: Arc<str>,
     uid: Uid,
-    is_beyond_bounds: bool,
+    /// The object's name, if it is beyond the decoder's bounds.
+    oversized: Option<String>,
     /// `None` if the object is irrelevant or deleted.
     facts: Option<C>,
 }
@@ -44,7 +45,7 @@ impl<C> WatchedObject<C> {
         Self {
             namespace: metadata.namespace.as_deref().unwrap_or_default().into(),
             uid: metadata.uid.as_deref().unwrap_or_default().into(),
-            is_beyond_bounds: bounds::is_outline(metadata),
+            oversized: bounds::is_outline(metadata).then(|| object.name_any()),
             facts: read(object),
         }
     }
@@ -60,7 +61,7 @@ pub(super) fn read_event<K: Resource, C>(
         Event::InitDone => Event::InitDone,
         Event::Apply(object) => Event::Apply(WatchedObject::of(object, read)),
         Event::Delete(object) => Event::Delete(WatchedObject {
-            is_beyond_bounds: false,
+            oversized: None,
             ..WatchedObject::of(object, |_| None)
         }),
     }
@@ -238,23 +239,21 @@ impl<C: Charged> WatchFilter<C> {
     fn put(&mut self, object: WatchedObject<C>) {
         let WatchedObject { namespace, uid, .. } = object;
         self.unseen.remove(&uid);
-        if object.is_beyond_bounds && C::MUST_BE_READABLE {
-            self.intake.ledger().note_unreadable(self.id, &namespace);
+        if let Some(name) = object.oversized
+            && C::MUST_BE_READABLE
+            && self.intake.ledger().note_unreadable(self.id, &namespace)
+        {
+            tracing::warn!(%namespace, name, %uid, "found an object that is too large to read");
         }
 
         let Some(mut change) = object.facts else {
             return self.remove(&namespace, &uid);
         };
-        let is_selected = self
+        if !self
             .intake
             .ledger()
-            .wants(self.id, &namespace, FactPurpose::Evaluation);
-        let purpose = if is_selected {
-            change.purpose()
-        } else {
-            change.reduce()
-        };
-        if !self.intake.ledger().wants(self.id, &namespace, purpose) {
+            .wants(self.id, &namespace, change.purpose())
+        {
             return self.remove(&namespace, &uid);
         }
 
@@ -263,12 +262,7 @@ impl<C: Charged> WatchFilter<C> {
             .get(&namespace)
             .and_then(|kept| kept.get(&uid))
             .copied();
-        let mut charge = self.charge(&namespace, purpose, &change, former);
-        if charge.is_none() && change.reduce() == FactPurpose::Address {
-            charge = self.charge(&namespace, FactPurpose::Address, &change, former);
-        }
-
-        match charge {
+        match self.charge(&namespace, &mut change, former) {
             Some(charge) => {
                 self.kept
                     .entry(Arc::clone(&namespace))
@@ -283,17 +277,28 @@ impl<C: Charged> WatchFilter<C> {
         }
     }
 
+    /// Charges the whole facts to their namespace's share, or else reduces them for a reserve.
     fn charge(
         &self,
         namespace: &Arc<str>,
-        purpose: FactPurpose,
-        change: &C,
+        change: &mut C,
         former: Option<FactCharge>,
     ) -> Option<FactCharge> {
-        let bytes = ENTRY_BYTES + change.bytes();
-        self.intake
-            .ledger()
-            .charge(self.id, namespace, purpose, bytes, former)
+        let mut ledger = self.intake.ledger();
+        if ledger.wants(self.id, namespace, FactPurpose::Evaluation) {
+            let whole = FactCharge::new(
+                FactSource::Share,
+                change.purpose(),
+                ENTRY_BYTES + change.bytes(),
+            );
+            if let Some(charge) = ledger.charge(self.id, namespace, whole, former) {
+                return Some(charge);
+            }
+        }
+
+        let purpose = change.reduce();
+        let reduced = FactCharge::new(FactSource::Reserve, purpose, ENTRY_BYTES + change.bytes());
+        ledger.charge(self.id, namespace, reduced, former)
     }
 
     /// Reports an object as gone, if the consumer has it.

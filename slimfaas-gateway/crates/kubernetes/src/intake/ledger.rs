@@ -23,8 +23,11 @@ use super::FactPurpose;
 /// The memory limit that is assumed if the process has none, in bytes.
 const ASSUMED_MEMORY_LIMIT: u64 = 2 << 30;
 
-/// For callers and for restores, any namespace may have one part in this many of the free memory.
+/// Each reserve of a namespace may have one part in this many of the free memory.
 const RESERVE_PARTS: u64 = 12;
+
+/// A namespace may still grow by one part in this many after others have reduced its share.
+const MARGIN_PARTS: u64 = 4;
 
 /// Size from which an object counts as large, in bytes. Ordinary facts have a few KiB.
 const LARGE_BYTES_MIN: u32 = 64 << 10;
@@ -63,9 +66,19 @@ pub(super) enum WatchRequest {
     Evict(Arc<str>),
 }
 
+/// The part of a namespace's budget that pays for an object.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum FactSource {
+    /// The share that a namespace gets by opting in.
+    Share,
+    /// The reserve for the object's purpose. Each has its own, so that no flood prevents a restore.
+    Reserve,
+}
+
 /// The memory for which one object is charged.
 #[derive(Clone, Copy)]
 pub(super) struct FactCharge {
+    source: FactSource,
     pub(super) purpose: FactPurpose,
     bytes: u32,
     /// The object had a record when it was charged.
@@ -73,6 +86,22 @@ pub(super) struct FactCharge {
 }
 
 impl FactCharge {
+    pub(super) fn new(source: FactSource, purpose: FactPurpose, bytes: usize) -> Self {
+        Self {
+            source,
+            purpose,
+            bytes: u32::try_from(bytes).unwrap_or(u32::MAX),
+            is_recorded: false,
+        }
+    }
+
+    fn reserved_bytes(self) -> u64 {
+        match self.source {
+            FactSource::Share => 0,
+            FactSource::Reserve => self.bytes.into(),
+        }
+    }
+
     fn effective_purpose(self) -> FactPurpose {
         match self.purpose {
             FactPurpose::RestoreIfRecorded(_) if self.is_recorded => FactPurpose::Restore,
@@ -110,7 +139,11 @@ pub(crate) struct NamespaceLedger {
 #[derive(Default)]
 struct NamespaceAccount {
     is_selected: bool,
-    bytes: Tally<FactPurpose>,
+    bytes: u64,
+    /// The size that the namespace may reach even if others grow meanwhile.
+    granted_bytes: u64,
+    /// The part of all these bytes that each reserve pays for.
+    reserved_bytes: Tally<FactPurpose>,
     /// The part of all these bytes that large objects take.
     large_bytes: u64,
     recorded: BTreeSet<RecordKey>,
@@ -128,41 +161,45 @@ struct NamespaceAccount {
 }
 
 impl NamespaceAccount {
-    fn total_bytes(&self) -> u64 {
-        self.bytes.iter().map(|(_, bytes)| bytes).sum()
-    }
-
     fn is_complete(&self) -> bool {
         !self.is_closed && self.gaps.is_empty() && self.lists.is_empty()
     }
 
-    fn charge_for(&self, purpose: FactPurpose, bytes: usize) -> FactCharge {
-        FactCharge {
-            purpose,
-            bytes: u32::try_from(bytes).unwrap_or(u32::MAX),
-            is_recorded: matches!(purpose, FactPurpose::RestoreIfRecorded(key) if self.recorded.contains(&key)),
-        }
+    fn has_record(&self, purpose: FactPurpose) -> bool {
+        matches!(purpose, FactPurpose::RestoreIfRecorded(key) if self.recorded.contains(&key))
     }
 
     /// Returns whether the `pool` has room for an object whose `charge` has grown by this many bytes.
-    fn has_room(&self, pool: Share, charge: FactCharge, growth: u64) -> bool {
-        let purpose = charge.effective_purpose();
-        if growth == 0 || purpose == FactPurpose::Address {
-            return true;
+    fn admits(&self, pool: Share, charge: FactCharge, growth: u64) -> bool {
+        match (charge.source, charge.effective_purpose()) {
+            (FactSource::Reserve, FactPurpose::Address) => true,
+            (FactSource::Reserve, FactPurpose::Evaluation) => false,
+            (FactSource::Reserve, purpose) => {
+                let held = self.reserved_bytes.held(&purpose);
+                Share::new(pool.free() / RESERVE_PARTS, held).admits(growth)
+            }
+            (FactSource::Share, FactPurpose::Evaluation) if self.is_closed => false,
+            (FactSource::Share, _) => {
+                let share = Share::new(self.share_limit(pool), self.bytes);
+                let large = Share::new((pool.used() + pool.free()) / LARGE_PARTS, self.large_bytes);
+                pool.admits(growth)
+                    && share.admits(growth)
+                    && large.admits(growth.min(charge.large_bytes()))
+            }
         }
+    }
 
-        let share = pool.leaving(Headroom::Half, self.total_bytes());
-        let large = Share::new((pool.used() + pool.free()) / LARGE_PARTS, self.large_bytes);
-        if self.is_selected
-            && share.admits(growth)
-            && large.admits(growth.min(charge.large_bytes()))
-        {
-            return true;
+    fn share_limit(&self, pool: Share) -> u64 {
+        let share = pool.leaving(Headroom::Half, self.bytes);
+        if share.is_exceeded() {
+            return self.granted_bytes;
         }
+        self.granted_bytes.max(self.bytes + share.free())
+    }
 
-        // The reserves are separate, so that no flood of Services or pods prevents a restore.
-        let reserve = Share::new(pool.free() / RESERVE_PARTS, self.bytes.held(&purpose));
-        purpose != FactPurpose::Evaluation && reserve.admits(growth)
+    /// Grants a margin above the present size, but no more than `limit`.
+    fn grant_margin(&mut self, limit: u64) {
+        self.granted_bytes = limit.min(self.bytes + self.bytes / MARGIN_PARTS);
     }
 
     fn retry_time(&self, now: Instant) -> Option<Instant> {
@@ -179,7 +216,7 @@ impl NamespaceAccount {
     }
 
     fn is_obsolete(&self, now: Instant) -> bool {
-        let is_empty = self.total_bytes() == 0 && self.recorded.is_empty();
+        let is_empty = self.bytes == 0 && self.recorded.is_empty();
         let may_retry = self.no_retry_before.is_none_or(|time| time <= now);
         !self.is_selected && is_empty && self.is_complete() && may_retry
     }
@@ -256,10 +293,17 @@ impl NamespaceLedger {
         let account = self.account(namespace);
         account.is_closed = true;
         account.excess = Some(excess);
-        account.no_retry_before = account
-            .no_retry_before
-            .max(Some(clock::now() + RETRY_DELAY_MIN));
+        self.delay_retry(namespace, clock::now());
         self.changed.notify_one();
+    }
+
+    /// Delays the next attempt by a multiple of the time since this one has `started_at`.
+    pub(crate) fn delay_retry(&mut self, namespace: &Arc<str>, started_at: Instant) {
+        let delay = started_at.elapsed() * RETRY_DELAY_FACTOR;
+        let time = clock::now() + delay.clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
+
+        let account = self.account(namespace);
+        account.no_retry_before = account.no_retry_before.max(Some(time));
     }
 
     /// Starts the attempts that are due, and returns the time of the next one.
@@ -304,7 +348,7 @@ impl NamespaceLedger {
         self.accounts
             .iter()
             .filter(|(_, account)| account.is_selected)
-            .map(|(namespace, account)| (namespace, account.total_bytes()))
+            .map(|(namespace, account)| (namespace, account.bytes))
     }
 
     /// Returns the memory of all namespaces.
@@ -332,7 +376,8 @@ impl NamespaceLedger {
         (WatchId(self.watches.len() - 1), receiver)
     }
 
-    /// Returns whether the gateway has any use for an object. If not, the watch must drop it.
+    /// Returns whether the gateway has any use for an object. If not, notes that the watch drops it,
+    /// and so has to list each namespace that opts in.
     pub(super) fn wants(
         &mut self,
         watch: WatchId,
@@ -340,7 +385,11 @@ impl NamespaceLedger {
         purpose: FactPurpose,
     ) -> bool {
         let account = self.account(namespace);
-        if account.is_selected || !account.charge_for(purpose, 0).is_only_for_evaluation() {
+        let needs_opt_in = matches!(
+            purpose,
+            FactPurpose::Evaluation | FactPurpose::RestoreIfRecorded(_)
+        );
+        if account.is_selected || !needs_opt_in || account.has_record(purpose) {
             return true;
         }
 
@@ -357,28 +406,29 @@ impl NamespaceLedger {
         &mut self,
         watch: WatchId,
         namespace: &Arc<str>,
-        purpose: FactPurpose,
-        bytes: usize,
+        mut charge: FactCharge,
         former: Option<FactCharge>,
     ) -> Option<FactCharge> {
         let pool = self.pool();
         let is_exempt = *namespace == self.own_namespace;
         let account = self.account(namespace);
 
-        let charge = account.charge_for(purpose, bytes);
-        let purpose = charge.effective_purpose();
+        charge.is_recorded = account.has_record(charge.purpose);
         let growth = charge
             .bytes
             .saturating_sub(former.map_or(0, |former| former.bytes));
-        let has_room = is_exempt || account.has_room(pool, charge, growth.into());
-
-        if !has_room || (account.is_closed && charge.is_only_for_evaluation()) {
+        if !is_exempt && !account.admits(pool, charge, growth.into()) {
             account.gaps.insert(watch);
             self.close(namespace, Excess::Memory);
             return None;
         }
 
-        account.bytes.add(purpose, charge.bytes.into());
+        let limit = account.share_limit(pool);
+        account.bytes += u64::from(charge.bytes);
+        account.grant_margin(limit);
+        account
+            .reserved_bytes
+            .add(charge.effective_purpose(), charge.reserved_bytes());
         account.large_bytes += charge.large_bytes();
         self.bytes += u64::from(charge.bytes);
         if let Some(former) = former {
@@ -390,18 +440,27 @@ impl NamespaceLedger {
     pub(super) fn release(&mut self, namespace: &Arc<str>, charge: FactCharge) {
         let bytes = u64::from(charge.bytes);
         let account = self.account(namespace);
-        account.bytes.remove(&charge.effective_purpose(), bytes);
+        account.bytes -= bytes;
+        account.grant_margin(account.granted_bytes);
+        account
+            .reserved_bytes
+            .remove(&charge.effective_purpose(), charge.reserved_bytes());
         account.large_bytes -= charge.large_bytes();
         self.bytes -= bytes;
     }
 
-    /// Records that a watch has found an object beyond the decoder's bounds.
-    pub(super) fn note_unreadable(&mut self, watch: WatchId, namespace: &Arc<str>) {
-        if *namespace != self.own_namespace && self.wants(watch, namespace, FactPurpose::Evaluation)
-        {
-            self.account(namespace).gaps.insert(watch);
-            self.close(namespace, Excess::ObjectSize);
+    /// Records that a watch has found an object beyond the decoder's bounds. Returns whether that is
+    /// news, which it is once for each attempt.
+    pub(super) fn note_unreadable(&mut self, watch: WatchId, namespace: &Arc<str>) -> bool {
+        if *namespace == self.own_namespace {
+            return true;
         }
+        if !self.wants(watch, namespace, FactPurpose::Evaluation) {
+            return false;
+        }
+
+        self.close(namespace, Excess::ObjectSize);
+        self.account(namespace).gaps.insert(watch)
     }
 
     /// Records that an object has changed, which may have brought its namespace within its budget.
@@ -414,11 +473,8 @@ impl NamespaceLedger {
     }
 
     pub(super) fn finish_list(&mut self, watch: WatchId, namespace: &Arc<str>) {
-        let account = self.account(namespace);
-        if let Some(requested_at) = account.lists.remove(&watch) {
-            let delay = requested_at.elapsed() * RETRY_DELAY_FACTOR;
-            account.no_retry_before =
-                Some(clock::now() + delay.clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX));
+        if let Some(requested_at) = self.account(namespace).lists.remove(&watch) {
+            self.delay_retry(namespace, requested_at);
         }
         self.changed.notify_one();
     }

@@ -338,3 +338,29 @@ async fn no_flood_hides_a_running_pod() {
         assert_eq!(watch.held["pod-running"], 100);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_flood_leaves_a_larger_namespace_room_for_a_rollout() {
+    let mut watch = TestWatch::serving(&["rival"]);
+
+    for (namespace, numbers) in [("shop", 0..1200), ("rival", 0..2000), ("shop", 1200..1490)] {
+        for number in numbers {
+            watch.put(namespace, &format!("{namespace}{number}"), 60 << 10);
+        }
+    }
+
+    assert_eq!(watch.state("rival"), OUT_OF_MEMORY);
+    assert_eq!(watch.state("shop"), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn recorded_objects_that_fill_the_share_leave_the_reserve_to_further_ones() {
+    let mut watch = TestWatch::serving(&[]);
+    watch.set_records("shop", &["first", "second"]);
+
+    watch.put("shop", "first", 15 * MIB);
+    watch.put("shop", "second", 2 * MIB);
+
+    assert_eq!(watch.state("shop"), OUT_OF_MEMORY);
+    assert_eq!(watch.names(), ["first", "second"]);
+}

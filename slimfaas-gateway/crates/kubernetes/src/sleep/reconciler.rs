@@ -337,7 +337,9 @@ impl SleepReconciler {
 
         let mut reports = Vec::new();
         for function in self.kube.registry.view().iter() {
+            // A new spec awaits its turn, in which it is published together with its plan.
             if let Some(report) = index.report(&function.id)
+                && report.spec == function.spec
                 && report.workload != function.workload
             {
                 reports.push(report);

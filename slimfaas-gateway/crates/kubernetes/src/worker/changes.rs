@@ -87,13 +87,17 @@ impl Charged for Change {
             }
             // A rule may name a host in any namespace.
             Self::SubsetRule(_) => FactPurpose::Caller,
-            Self::Records(_) => FactPurpose::Restore,
+            Self::Records(_) => FactPurpose::Records,
             Self::Service(service) if service.is_wake_service => FactPurpose::Restore,
             _ => FactPurpose::Evaluation,
         }
     }
 
     fn reduce(&mut self) -> FactPurpose {
+        if let Self::Workload(workload) = self {
+            workload.function = None;
+            workload.labels.clear();
+        }
         if let Self::Pod(pod) = self {
             pod.reduce_to_caller();
             if !pod.caller_addresses().is_empty() {

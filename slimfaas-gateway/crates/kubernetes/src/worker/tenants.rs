@@ -90,10 +90,14 @@ impl KubeWorker {
             return true;
         }
 
+        let started_at = clock::now();
         let Err(excess) = self.kube.index().check_work(namespace) else {
             return true;
         };
-        self.kube.intake.ledger().close(namespace, excess);
+
+        let mut ledger = self.kube.intake.ledger();
+        ledger.close(namespace, excess);
+        ledger.delay_retry(namespace, started_at);
         false
     }
 

@@ -43,6 +43,8 @@ const DOMAIN: &str = "functions.test";
 const VOLUME: &str = "extraEnv[0].name=SlimFaas__Store__VolumeBytes,extraEnv[0].value=2GiB";
 /// Minimum time for which the honest tenant runs alone, which allows several wakes of each kind.
 const ALONE_MIN: Duration = Duration::from_secs(30);
+/// Further attempts of an attack that has not succeeded in time. A busy API server can time out.
+const LATE_ATTEMPTS: usize = 3;
 
 #[derive(
     Clone,
@@ -269,33 +271,38 @@ impl HostileTenant<'_> {
         });
     }
 
-    /// Runs rounds of `attacks` in a random order until `end`, but at least one whole round.
+    /// Runs rounds of `attacks` in a random order. After `end`, it runs only those that have not
+    /// succeeded yet.
     fn run_lane(&self, attacks: &[TenantAttack], mut random: Random, end: Instant) {
         let mut untested = attacks.to_vec();
-        let mut round = attacks.to_vec();
-        let mut steps = 0;
-        while !round.is_empty() && (steps < attacks.len() || Instant::now() < end) {
-            let attack = round.swap_remove(random.below(round.len()));
-            let outcome = match self.step(attack, &mut random) {
-                Ok(summary) => {
-                    untested.retain(|other| *other != attack);
-                    summary
-                }
-                Err(error) => format!("failed: {error:#}"),
-            };
-            report::line(self.verdict.timed(format_args!("{attack}: {outcome:.300}")));
-
-            steps += 1;
+        let mut round = Vec::new();
+        while !attacks.is_empty() && Instant::now() < end {
             if round.is_empty() {
                 round = attacks.to_vec();
             }
-            thread::sleep(random.millis(500, 3000));
+            let attack = round.swap_remove(random.below(round.len()));
+            if self.attempt(attack, &mut random) {
+                untested.retain(|other| *other != attack);
+            }
         }
 
         for attack in untested {
-            self.verdict
-                .record(TenancyViolation::Untested(attack), "all attempts failed");
+            if !(0..LATE_ATTEMPTS).any(|_| self.attempt(attack, &mut random)) {
+                self.verdict
+                    .record(TenancyViolation::Untested(attack), "all attempts failed");
+            }
         }
+    }
+
+    /// Runs and reports one step, pauses, and returns whether the step has succeeded.
+    fn attempt(&self, attack: TenantAttack, random: &mut Random) -> bool {
+        let outcome = self.step(attack, random);
+        let has_succeeded = outcome.is_ok();
+        let summary = outcome.unwrap_or_else(|error| format!("failed: {error:#}"));
+        report::line(self.verdict.timed(format_args!("{attack}: {summary:.300}")));
+
+        thread::sleep(random.millis(500, 3000));
+        has_succeeded
     }
 
     /// Attacks once, and returns a summary.

@@ -125,6 +125,10 @@ impl<'a> TrafficAttacker<'a> {
         // The pause keeps the pod in which the test listens.
         let mut spy = spy(&format!("own,Public:{EVENT},Public:{EVENT}@{shop}"));
         spy["spec"]["paused"] = json!(true);
+
+        // The gateway may have scaled the previous blocker, with which an update would conflict.
+        self.lean
+            .kubectl(&["delete", "--ignore-not-found", "deployment/blocker"])?;
         let blocker = stuck("blocker", &blocking);
         self.lean.apply(&[spy, blocker])?;
         wait("the attacker gets its own event", RESPONSE_TIMEOUT, || {
@@ -339,7 +343,7 @@ fn read_briefly(mut stream: TcpStream, request: &str) -> Result<Vec<u8>> {
 
 /// Returns a function whose pod stays pending without a reason, so that its callers wait.
 fn stuck(name: &str, annotations: &[(&str, &str)]) -> Value {
-    let mut function = deployment(name, 1, annotations);
+    let mut function = deployment(name, 0, annotations);
     function["spec"]["template"]["spec"]["schedulerName"] = json!("absent");
     function
 }

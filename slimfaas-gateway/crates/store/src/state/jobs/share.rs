@@ -131,12 +131,14 @@ pub(super) fn check_room<'a>(
         let all = Share::new(unit.of(limits.total), unit.of(held.total));
         let tenant = all.of(unit.of(held.of_tenant));
         let mut job = tenant.of(unit.of(held.of_tenant_in_job));
+        let mut client_headroom = Headroom::Ninth;
         if unit == AmountUnit::Bytes {
             // External callers may fill three quarters, which a private job must not use up.
             job = job.at_most(largest_share(limits.total.bytes) / 3 * 2);
+            // The room that a client leaves must be enough for large specs.
+            client_headroom = Headroom::Quarter;
         }
-        // The room that a client leaves must be enough for large specs.
-        let client = job.leaving(Headroom::Quarter, unit.of(held.of_client));
+        let client = job.leaving(client_headroom, unit.of(held.of_client));
 
         for (share, exceeded) in [
             (all, Exceeded::AllJobs),

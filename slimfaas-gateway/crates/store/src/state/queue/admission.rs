@@ -11,7 +11,7 @@ use slimfaas_model::spec::WhenFull;
 
 use crate::state::queue::command::{Limit, QueueQuota};
 use crate::state::queue::function::FunctionQueue;
-use crate::state::queue::share::{Amount, QueueHolding, StoreLedger};
+use crate::state::queue::share::{Amount, QueueHolding, StoreLedger, ledger_key};
 use crate::state::share::AmountUnit;
 
 /// Maximum size of a kept response body, in a store of any size.
@@ -54,13 +54,14 @@ impl StoreUsage {
         let amounts = holders.map(|(_, holding)| holding.total());
         let largest = amounts.max_by_key(|amount| amount.bytes);
         let holding = queue.map(|queue| queue.holders.holding(client));
+        let everywhere = ledger.clients.held(&ledger_key(client, tenant));
 
         Self {
             store,
             tenant: ledger.tenants.held(&tenant),
             queue: queue.map(|queue| queue.held).unwrap_or_default(),
             client: holding.unwrap_or_default(),
-            elsewhere: ledger.clients.held(&client) - holding.unwrap_or_default(),
+            elsewhere: everywhere - holding.unwrap_or_default(),
             largest: largest.unwrap_or_default(),
         }
     }

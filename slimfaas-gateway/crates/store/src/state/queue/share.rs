@@ -192,35 +192,44 @@ impl LargestHolders {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct StoreLedger {
     pub(super) tenants: Tally<Tenant, QueueHolding>,
-    /// Lacks [`ClientId::Gateway`], which stands for the schedules of all namespaces.
+    /// By [`ledger_key`].
     pub(super) clients: Tally<ClientId, QueueHolding>,
 }
 
 impl StoreLedger {
     pub(crate) fn add(&mut self, queue: &FunctionQueue) {
+        let owner = Tenant::of(&queue.id.namespace);
         let mut rest = queue.held;
         for &(client, holding) in queue.holders.iter() {
-            if client != ClientId::Gateway {
-                self.clients.add(client, holding);
-            }
+            self.clients.add(ledger_key(client, owner), holding);
             if let ClientId::Tenant(tenant) = client {
                 self.tenants.add(tenant, holding);
                 rest = rest - holding;
             }
         }
-        self.tenants.add(Tenant::of(&queue.id.namespace), rest);
+        self.tenants.add(owner, rest);
     }
 
     /// Removes a queue that has not changed since it was added.
     pub(crate) fn remove(&mut self, queue: &FunctionQueue) {
+        let owner = Tenant::of(&queue.id.namespace);
         let mut rest = queue.held;
         for &(client, holding) in queue.holders.iter() {
-            self.clients.remove(&client, holding);
+            self.clients.remove(&ledger_key(client, owner), holding);
             if let ClientId::Tenant(tenant) = client {
                 self.tenants.remove(&tenant, holding);
                 rest = rest - holding;
             }
         }
-        self.tenants.remove(&Tenant::of(&queue.id.namespace), rest);
+        self.tenants.remove(&owner, rest);
+    }
+}
+
+/// Returns the account of a client of `tenant` across all queues. The gateway runs the schedules of
+/// all namespaces, which must not have one share together.
+pub(super) fn ledger_key(client: ClientId, tenant: Tenant) -> ClientId {
+    match client {
+        ClientId::Gateway => ClientId::Tenant(tenant),
+        ClientId::Address(_) | ClientId::Tenant(_) => client,
     }
 }

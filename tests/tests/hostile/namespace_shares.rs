@@ -118,7 +118,10 @@ impl TwoTenants {
             .set("SlimFaas__Queue__Bytes", "2MiB")
             .set("SlimFaas__Limits__Connections", CONNECTIONS)
             .set("SlimFaas__Limits__HeadersTimeoutSeconds", 3600)
-            .set("SlimFaas__TrustedProxies", INGRESS)
+            .set(
+                "SlimFaas__TrustedProxies",
+                format!("{INGRESS},127.2.0.0/16"),
+            )
             .set("SlimFaas__TrafficThreads", 1)
             .start_ready()?;
 
@@ -147,13 +150,14 @@ impl TwoTenants {
         Ok(connection)
     }
 
+    /// Queues a call that claims to come from a pod of `shop`.
     fn enqueue(&self, pod: Ipv4Addr, function: &str, bytes: usize) -> Result<Answer> {
         let body = "x".repeat(bytes);
         let mut connection = connect(pod, self.gateway.address)?;
         // With a key, the gateway reads the body before it rejects the call.
         let key = connection.stream().local_addr()?;
         connection.send(format!(
-            "POST /async-function/{function}/ HTTP/1.1\r\nHost: slimfaas\r\n\
+            "POST /async-function/{function}/ HTTP/1.1\r\nHost: slimfaas\r\nX-Forwarded-For: {SHOP_POD}\r\n\
              Idempotency-Key: {key}-{bytes}\r\nContent-Length: {bytes}\r\n\r\n{body}"
         ))?;
         connection.answer()
@@ -240,6 +244,20 @@ fn many_pods_leave_room_in_the_queue_of_another_tenant() -> Result<()> {
     }
 
     let honest = tenants.enqueue(SHOP_POD, "mail.shop", 64 << 10)?;
+    assert_eq!(honest.status, 202, "{}", honest.text());
+    Ok(())
+}
+
+#[test]
+fn unknown_pods_in_the_network_of_proxies_cannot_charge_another_tenant() -> Result<()> {
+    let tenants = TwoTenants::start()?;
+    for host in 1..=8 {
+        let function = format!("f{host}.blog");
+        tenants.fill([127, 2, 0, host].into(), &function)?;
+        tenants.fill(blog_pod(host.into()), &function)?;
+    }
+
+    let honest = tenants.enqueue(SHOP_POD, "mail.shop", 128 << 10)?;
     assert_eq!(honest.status, 202, "{}", honest.text());
     Ok(())
 }

@@ -44,7 +44,8 @@ const C: PeerRun = PeerRun {
 const TIMEOUT_MS: u64 = 1000;
 const DELAY_MS: u64 = 50;
 const DAY_MS: u64 = 24 * 3600 * 1000;
-const TWO_REQUESTS_BYTES: u64 = 2 * (1 + REQUEST_OVERHEAD_BYTES);
+/// A limit of which one client's share holds two requests.
+const TWO_REQUESTS_BYTES: u64 = 3 * (1 + REQUEST_OVERHEAD_BYTES) - 1;
 
 pub(super) fn entries() -> Vec<LogEntry> {
     let mut log = ScenarioLog {

@@ -85,7 +85,7 @@ impl StoreUsage {
     }
 
     /// Returns the room that the clients of the function divide.
-    pub(super) fn of_queue(&self, limits: &QueueQuota, unit: AmountUnit) -> Share {
+    fn of_queue(&self, limits: &QueueQuota, unit: AmountUnit) -> Share {
         let held = unit.of(self.queue.total());
         let available = held + self.of_tenant(limits, unit).free();
         Share::new(unit.of(limits.of_function()), held).at_most(available)
@@ -93,6 +93,18 @@ impl StoreUsage {
 
     fn of_client(&self, limits: &QueueQuota, unit: AmountUnit) -> Share {
         self.of_queue(limits, unit).of(unit.of(self.client.total()))
+    }
+
+    /// Returns the bytes that responses may still take in the queue. A namespace's responses have a
+    /// share of their own, so that its accepted calls can finish after others have shrunk its share.
+    pub(super) fn free_for_responses(&self, limits: &QueueQuota) -> u64 {
+        let held = self.tenant.results().bytes + self.tenant.callbacks.bytes;
+        let store = Share::new(limits.total_bytes, self.store.bytes);
+        let of_responses = store.leaving(Headroom::Half, held).free();
+        let of_tenant = self.of_tenant(limits, AmountUnit::Bytes).free();
+
+        let in_queue = limits.of_function() - self.queue.total();
+        of_tenant.max(of_responses).min(in_queue.bytes)
     }
 
     /// Returns the limit that a new call of `bytes` would exceed, or `None` if it fits.

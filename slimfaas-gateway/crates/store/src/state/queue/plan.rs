@@ -618,15 +618,18 @@ impl Queue {
 
     fn function_mut(&mut self, number: u64) -> Result<&mut FunctionQueue> {
         self.changed_functions.insert(number);
-        self.functions.get_mut(&number).ok_or_else(|| {
-            TableError::corrupt(StateTable::Functions, &number.to_be_bytes(), "is missing")
-        })
+        let queue = self.functions.get_mut(&number);
+        queue.ok_or_else(|| missing_function(number))
     }
 
     fn take_order(&mut self) -> u64 {
         self.meta.next_order += 1;
         self.meta.next_order
     }
+}
+
+fn missing_function(number: u64) -> TableError {
+    TableError::corrupt(StateTable::Functions, &number.to_be_bytes(), "is missing")
 }
 
 /// Moves the timer of a request, the start of its running attempt and the end of its retry budget

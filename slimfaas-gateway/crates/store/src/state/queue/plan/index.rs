@@ -121,13 +121,13 @@ impl Queue {
         change(holding);
         let holding = *holding;
 
-        let mut ledger = std::mem::take(&mut self.ledger);
-        let queue = self.function_mut(function)?;
-        ledger.remove(queue);
+        self.changed_functions.insert(function);
+        let queue = self.functions.get_mut(&function);
+        let queue = queue.ok_or_else(|| super::missing_function(function))?;
+        self.ledger.remove(queue);
         change(&mut queue.held);
         queue.holders.update(client, holding);
-        ledger.add(queue);
-        self.ledger = ledger;
+        self.ledger.add(queue);
         Ok(())
     }
 

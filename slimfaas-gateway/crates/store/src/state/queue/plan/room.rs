@@ -4,14 +4,13 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::net::client::{ClientId, Tenant};
 use slimfaas_model::spec::WhenFull;
 
-use super::{Queue, REQUEST_OVERHEAD_BYTES, Txn};
+use super::{Queue, REQUEST_OVERHEAD_BYTES, Txn, missing_function};
 use crate::state::queue::admission::{ResponseRoom, StoreUsage};
 use crate::state::queue::call::{CallResponse, ResponseReceiver};
 use crate::state::queue::command::{Enqueue, Limit};
 use crate::state::queue::flow::FlowId;
 use crate::state::queue::request::QueuedRequest;
 use crate::state::queue::share::Amount;
-use crate::state::share::AmountUnit;
 use crate::state::tables::{Result, TableReader, Tables};
 
 /// Something that a client wants to store in a function's queue.
@@ -269,7 +268,7 @@ impl Queue {
             ResponseReceiver::Result => usage.client.results().bytes,
             ResponseReceiver::Callback => usage.client.callbacks.bytes,
         };
-        let free_bytes = usage.of_queue(&self.meta.limits, AmountUnit::Bytes).free();
+        let free_bytes = usage.free_for_responses(&self.meta.limits);
 
         // Otherwise a client could take most of the store's last room once for each function.
         if usage.queue.total().bytes + free_bytes < self.meta.limits.function_bytes {
@@ -283,22 +282,21 @@ impl Queue {
 
     /// Describes a receiver's copy of a response, without its size. It has the policy of the queue
     /// that stores it, since the policy of one function never evicts from the queue of another.
-    fn empty_copy(
-        &mut self,
-        queued: &QueuedRequest,
-        receiver: ResponseReceiver,
-    ) -> Result<NewItem> {
-        let source = self.function_mut(queued.function)?.id.clone();
+    fn empty_copy(&self, queued: &QueuedRequest, receiver: ResponseReceiver) -> Result<NewItem> {
+        let function = self.function_by_number(queued.function);
+        let source = &function
+            .ok_or_else(|| missing_function(queued.function))?
+            .id;
         let extras = queued.extras.as_ref();
         let callback = extras.and_then(|extras| extras.options.callback.as_ref());
 
         let (queue, policy) = match (receiver, callback) {
             (ResponseReceiver::Callback, Some(callback)) => (&callback.queue, &callback.policy),
-            _ => (&source, &queued.policy),
+            _ => (source, &queued.policy),
         };
         Ok(NewItem {
             when_full: policy.when_full,
-            ..self.new_item(queue, queued.client.passed_on(&source, queue), 0)
+            ..self.new_item(queue, queued.client.passed_on(source, queue), 0)
         })
     }
 }

@@ -554,6 +554,24 @@ fn many_functions_and_clients_of_one_namespace_leave_room_to_another() {
 }
 
 #[test]
+fn accepted_calls_finish_after_another_namespace_has_shrunk_their_share() {
+    let mut store = Store::new(256 * MIB);
+    let id = store.submit(HONEST, "f", 0, Call::Kept(0)).unwrap();
+    for name in ["g", "h"] {
+        store.send(HONEST, name, 70 * MIB, Call::Delayed).unwrap();
+    }
+    for pod in 100..105 {
+        store.fill(pod, &format!("blog/f{pod}"), Call::Hanging);
+    }
+    let more = store.send(HONEST, "f", 0, Call::Hanging);
+    assert_eq!(more, Err(Limit::NamespaceShare));
+
+    store.answer(id, 200, MIB);
+
+    assert!(store.has_whole_result(id));
+}
+
+#[test]
 fn callbacks_to_another_namespace_are_charged_to_their_source() {
     let mut store = Store::new(256 * MIB);
     store.machine.apply(0, budget("blog/f", u32::MAX));
@@ -827,7 +845,7 @@ proptest! {
 
         store.assert_open("f");
         store.assert_open("g");
-        prop_assert!(store.send(HONEST, "h", 16 * MIB, Call::Hanging).is_ok());
+        prop_assert!(store.send(HONEST, "h", 8 * MIB, Call::Hanging).is_ok());
     }
 
     #[test]

@@ -49,6 +49,14 @@ impl Tenants {
         test(&mut tenants).with_context(|| tenants.gateway.log())
     }
 
+    /// An unoptimized gateway may need longer for its lists than [`Gateway::restart`] waits.
+    fn restart_gateway(&mut self) -> Result<()> {
+        if self.gateway.restart().is_ok() {
+            return Ok(());
+        }
+        wait("ready", || Ok(self.gateway.get("/ready")?.status == 200))
+    }
+
     fn set_label(&self, namespace: &str, installation: Option<&str>) -> Result<()> {
         let patch = json!({"metadata": {"labels": {"slimfaas.io/served-by": installation}}});
         self.plane
@@ -174,7 +182,7 @@ fn large_services_cost_nothing_until_their_namespace_opts_in_and_then_close_only
 
         tenants.set_label("rival", Some("default"))?;
         tenants.await_excess("memory")?;
-        tenants.gateway.restart()?;
+        tenants.restart_gateway()?;
         tenants.await_excess("memory")?;
         tenants.check_wake("third")?;
 
@@ -200,7 +208,7 @@ fn costly_network_policies_close_only_their_namespace_and_lose_nothing() -> Resu
         tenants.set_label("rival", Some("default"))?;
         tenants.gateway.signal(Signal::STOP)?;
         let sleeper = tenants.create_sleeper();
-        tenants.gateway.restart()?;
+        tenants.restart_gateway()?;
         let sleeper = sleeper?;
 
         let queued = tenants.plane.create(&function("rival", "queued"))?;

@@ -42,8 +42,11 @@ const RETRY_DELAY_MIN: Duration = Duration::from_secs(5);
 /// The delay is at least this multiple of the last attempt's duration, which a tenant chooses.
 const RETRY_DELAY_FACTOR: u32 = 4;
 
+/// Cap on that multiple, since a slow API server must not put off a recovery for minutes.
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
+
 /// Delay of an attempt without any change in the namespace. Others may have freed memory.
-const RETRY_DELAY_MAX: Duration = Duration::from_mins(5);
+const UNCHANGED_DELAY: Duration = Duration::from_mins(5);
 
 /// The hash of a record's key. A collision merely keeps another object of the same namespace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -209,7 +212,7 @@ impl NamespaceAccount {
 
         let earliest = self.no_retry_before.unwrap_or(now);
         if self.is_closed && !self.has_changed {
-            Some(earliest + RETRY_DELAY_MAX)
+            Some(earliest + UNCHANGED_DELAY)
         } else {
             Some(earliest)
         }

@@ -364,3 +364,20 @@ async fn recorded_objects_that_fill_the_share_leave_the_reserve_to_further_ones(
     assert_eq!(watch.state("shop"), OUT_OF_MEMORY);
     assert_eq!(watch.names(), ["first", "second"]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_list_delays_the_next_attempt_by_half_a_minute() {
+    let mut watch = TestWatch::serving(&["rival"]);
+    watch.put("rival", "junk", 20 * MIB);
+    wait(5).await;
+    watch.consume();
+    wait(90).await;
+    assert!(watch.answer_list("rival"));
+
+    watch.delete("junk");
+    wait(29).await;
+    assert!(!watch.answer_list("rival"));
+    wait(1).await;
+    assert!(watch.answer_list("rival"));
+    assert_eq!(watch.state("rival"), None);
+}

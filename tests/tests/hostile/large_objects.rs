@@ -16,8 +16,11 @@ use slimfaas_tests::require::skip_or_fail;
 use slimfaas_tests::wait::{Wait, wait_until};
 use slimfaas_tests::{report, tools};
 
-/// Environment variable with the number of objects that flood each hostile namespace.
+/// Environment variable with the number of objects that flood each hostile namespace. Setting it
+/// selects the long form of the test.
 const FLOOD: &str = "SLIMFAAS_LARGE_OBJECTS";
+/// Maximum length of a list in the short form. A busy API server times out on the longest ones.
+const SHORT_LIST_MAX: usize = 100_000;
 const GROWTH_KIB_MAX: u64 = 32 << 10;
 const TIMEOUT: Duration = Duration::from_secs(300);
 const SERVED: &str = "served";
@@ -208,6 +211,10 @@ fn small(kind: &str, namespace: &str, name: &str) -> Value {
 /// Creates the object, with fewer items as long as the API server finds it too large.
 fn create(plane: &ControlPlane, inflation: Inflation, namespace: &str, name: &str) -> Result<()> {
     let Inflation(kind, keys, filling, mut count) = inflation;
+    if matches!(filling, Filling::Empties) && std::env::var_os(FLOOD).is_none() {
+        count = count.min(SHORT_LIST_MAX);
+    }
+
     let mut object = small(kind, namespace, name);
     loop {
         let field = keys.split(' ').fold(&mut object, |parent, key| match key {

@@ -232,6 +232,10 @@ fn create(plane: &ControlPlane, inflation: Inflation, namespace: &str, name: &st
             (201, _) => return Ok(()),
             (409, _) => drop(plane.delete(&object_path(&object))?),
             (413 | 500, text) if text.contains("large") => count -= count / 10,
+            (504, _) if count > 1 => {
+                report::line(format!("the API server timed out; halving {inflation:?}"));
+                count /= 2;
+            }
             (status, text) => bail!("{inflation:?}: {status} {text:.500}"),
         }
     }

@@ -133,6 +133,8 @@ spec:
           readinessProbe:
             httpGet: {path: /ready, port: http}
             periodSeconds: 1
+            # A probe waits behind a client's burst of connections, and an unready gateway would refuse all other clients.
+            timeoutSeconds: 5
           # Opening a large store after a crash can outlast the liveness probe.
           startupProbe:
             httpGet: {path: /health, port: http}

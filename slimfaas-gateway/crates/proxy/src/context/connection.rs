@@ -229,7 +229,16 @@ impl Connection {
         let gateway = self.gateway();
         let names_tenant =
             gateway.tenancy.is_cluster_wide() && gateway.payer(client).tenant.is_some();
-        !names_tenant || self.has_proxy_address() || self.peer_pod().is_some()
+        if !names_tenant || self.has_proxy_address() {
+            return true;
+        }
+
+        // The cached trust may date from the time at which the pod was unknown.
+        self.peer_pod().is_some_and(|pod| {
+            gateway
+                .tenancy
+                .trusts_as_proxy(self.peer.ip(), Some(&pod), &gateway.trusted_proxies)
+        })
     }
 
     /// Returns whether the peer may name its clients. Only a yes is cached, since a pod may become

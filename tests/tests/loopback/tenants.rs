@@ -1,4 +1,4 @@
-//! What crosses the boundary of a namespace on a cluster-wide gateway. A fake API server lists pods
+//! The boundary between namespaces on a cluster-wide gateway. A fake API server lists pods
 //! with loopback addresses.
 
 use std::net::Ipv4Addr;

@@ -34,7 +34,10 @@ use self::collection::Collection;
 pub use self::response::discarding_responses;
 use crate::bounds::scanner::BoundedObject;
 use crate::decode::Decode;
-use crate::watches::PAGE_SIZE;
+
+/// Objects per page of a list; even a page of the largest objects must arrive before the API
+/// server's timeout.
+pub(crate) const PAGE_SIZE: u32 = 32;
 
 /// A request to the API server, which is sent when it is first polled.
 pub type ApiFuture<'a, T> = BoxFuture<'a, kube::Result<T>>;

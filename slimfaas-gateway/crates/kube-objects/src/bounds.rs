@@ -5,6 +5,7 @@
 //! decoded. Of an object beyond the bounds, it keeps only the `outline`: the few fields that
 //! identify it. The bounds depend only on the text, so all readers of an object agree on them.
 
+mod lexer;
 mod outline;
 pub mod scanner;
 

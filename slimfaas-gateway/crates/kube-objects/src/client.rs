@@ -173,6 +173,11 @@ impl RequestError {
         self.status().map(|status| status.code)
     }
 
+    /// Returns whether a write has failed because its object has changed or is gone.
+    pub fn is_superseded(&self) -> bool {
+        matches!(self, Self::Outdated) || matches!(self.code(), Some(CONFLICT | NOT_FOUND))
+    }
+
     /// Returns whether a retry is futile until an operator changes something.
     pub fn is_denied(&self) -> bool {
         // Admission control chooses its own status code; a policy's default is `UNPROCESSABLE`.

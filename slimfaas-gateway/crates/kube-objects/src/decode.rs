@@ -4,7 +4,7 @@
 //! for each deserializer, in each crate that uses it. [`Decode::from_json`] is not generic, so it
 //! is compiled once, here. To read another type, add it to a list below.
 //!
-//! Of most kinds, only the `fields` that SlimFaas uses are decoded.
+//! Most kinds are reduced to the `fields` that SlimFaas uses.
 
 mod fields;
 

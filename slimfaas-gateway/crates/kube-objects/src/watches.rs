@@ -15,15 +15,11 @@ use kube::{Client, Resource, ResourceExt};
 use slimfaas_model::function::WorkloadKind;
 
 use self::backoff::{ListPermission, with_backoff};
-use crate::api::{Api, WatchEvents};
+use crate::api::{Api, PAGE_SIZE, WatchEvents};
 use crate::decode::Decode;
 use crate::kinds::KindInfo;
 use crate::namespaces::WatchScope;
 use crate::object::Uid;
-
-/// Objects per page of a list; even a page of the largest objects must arrive before the API
-/// server's timeout.
-pub const PAGE_SIZE: u32 = 32;
 
 /// A Kubernetes object that can be watched.
 pub trait Watchable: Resource + Clone + Decode + Send + 'static {}

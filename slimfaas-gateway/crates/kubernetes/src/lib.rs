@@ -32,6 +32,7 @@ mod intake;
 mod jobs;
 pub mod offline;
 mod orchestrator;
+mod patches;
 mod readiness;
 mod record_rules;
 mod record_store;

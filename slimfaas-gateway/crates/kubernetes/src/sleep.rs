@@ -12,7 +12,7 @@ pub(crate) mod grace_period;
 pub(crate) mod overlap;
 pub(crate) mod reconciler;
 pub mod restore;
-pub(crate) mod writes;
+mod writes;
 
 #[cfg(test)]
 mod tests;

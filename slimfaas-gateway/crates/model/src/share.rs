@@ -5,7 +5,7 @@
 //! usable, a newcomer finds room, and the largest holder is rejected first. This is the dynamic
 //! threshold of shared switch buffers (Choudhury and Hahne, 1998).
 //!
-//! What a holder may have is again a [`Share`], which its parts divide by the same rule. The top
+//! A holder's allowance is again a [`Share`], which its parts divide by the same rule. The top
 //! level is always the namespace, since a tenant can have any number of functions and addresses.
 
 use std::collections::BTreeMap;

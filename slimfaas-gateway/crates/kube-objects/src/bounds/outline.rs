@@ -2,7 +2,7 @@
 
 use serde_json::{Map, Value, json};
 
-use super::scanner::Lexer;
+use super::lexer::Lexer;
 use super::{OUTLINE_MARK, parse_json};
 
 /// The fields of an outline within one top-level field of its object.

@@ -23,9 +23,10 @@ use slimfaas_registry::decision::Reason;
 use slimfaas_registry::start::StartPhase;
 use slimfaas_registry::view::Function;
 
+use crate::patches::patch_params;
 use crate::record_rules::{self, SleepObject};
 use crate::rollout_rules;
-use crate::sleep::client::{SleepClient, patch_params};
+use crate::sleep::client::SleepClient;
 use crate::sleep::grace_period::{self, PodDeletion};
 use crate::sleep::overlap::Overlap;
 use crate::state::KubeOrchestrator;

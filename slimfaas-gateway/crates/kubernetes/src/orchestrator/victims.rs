@@ -20,7 +20,7 @@ use slimfaas_orchestrator::{RemovalOrder, ScaleError, Scaling};
 use slimfaas_registry::view::Function;
 
 use super::scale::is_for_sleep;
-use crate::sleep::client::patch_params;
+use crate::patches::patch_params;
 use crate::state::KubeOrchestrator;
 
 /// Time for the ReplicaSet controller's cache to show a new deletion cost. Nothing reports that.

@@ -19,7 +19,6 @@ use serde_json::{Value, json};
 use slimfaas_kube_objects::api::Api;
 use slimfaas_kube_objects::bounds;
 use slimfaas_kube_objects::client::{CONFLICT, FORBIDDEN, NOT_FOUND, RequestError};
-use slimfaas_kube_objects::decode::Decode;
 use slimfaas_kube_objects::kinds::{SleepKind, StopMethod};
 use slimfaas_kube_objects::object::{FIELD_MANAGER, PodOwner, SLEEP_FIELD_MANAGER};
 use slimfaas_kube_objects::pod::{PodFacts, Stage};
@@ -31,6 +30,7 @@ use slimfaas_platform::clock;
 
 use super::grace_period::PodDeletion;
 use super::overlap::{self, Overlap};
+use crate::patches::{json_patch, patch_params};
 use crate::record_rules::SleepObject;
 use crate::record_store::{self, RecordStore, RecordSwap};
 
@@ -535,15 +535,4 @@ fn selected_by(workload: &DynamicObject) -> ListParams {
         .filter_map(|(key, value)| Some(format!("{key}={}", value.as_str()?)))
         .collect();
     ListParams::default().labels(&requirements.join(","))
-}
-
-pub(crate) fn patch_params() -> PatchParams {
-    PatchParams {
-        field_manager: Some(FIELD_MANAGER.to_owned()),
-        ..PatchParams::default()
-    }
-}
-
-pub(crate) fn json_patch(operations: &Value) -> Patch<Value> {
-    Patch::Json(Decode::from_value(operations).expect("a JSON patch"))
 }

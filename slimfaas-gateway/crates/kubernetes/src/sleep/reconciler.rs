@@ -42,7 +42,7 @@ use super::batch::{BatchObject, CronJobFacts, CronJobGroup};
 use super::client::{OrphanedRecords, SleepClient};
 use super::grace_period;
 use super::overlap::{self, Overlap};
-use super::writes::{SleepWrite, is_superseded};
+use super::writes::SleepWrite;
 use crate::index::records::ReconcilerFindings;
 use crate::index::{Index, operators};
 use crate::intake::{Charged, FactPurpose};
@@ -584,7 +584,7 @@ impl SleepReconciler {
     }
 
     fn report_failure(&self, write: &SleepWrite, error: &RequestError) {
-        if !is_superseded(error) && !self.kube.permissions.report_if_request_denied(error) {
+        if !error.is_superseded() && !self.kube.permissions.report_if_request_denied(error) {
             tracing::warn!(%error, "failed to {}; will retry", write.describe());
         }
     }

@@ -33,7 +33,7 @@ use tokio::time::timeout;
 
 use self::dropped::{DroppedWorkloads, LabelsByNamespace, installed_config, selection};
 use self::pass::{RestorePass, describe_failure};
-use super::client::patch_params;
+use crate::patches::patch_params;
 use crate::status;
 use crate::uninstall_marker::{GATEWAYS, read_gateways};
 

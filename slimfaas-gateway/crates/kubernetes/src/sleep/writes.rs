@@ -1,7 +1,7 @@
 //! The writes that the reconciler and an uninstallation decide, as values that can be compared and
 //! logged.
 
-use slimfaas_kube_objects::client::{CONFLICT, NOT_FOUND, RequestError};
+use slimfaas_kube_objects::client::RequestError;
 use slimfaas_kube_objects::workload::Workload;
 use slimfaas_kube_objects::workload::record::ObjectRecord;
 use slimfaas_kube_objects::workload::rollout::TemplateHash;
@@ -142,9 +142,4 @@ impl SleepWrite {
             Self::DeletePod(pod) => client.delete_pod(&pod).await,
         }
     }
-}
-
-/// Returns whether a write has failed because its object has changed or is gone.
-pub(crate) fn is_superseded(error: &RequestError) -> bool {
-    matches!(error, RequestError::Outdated) || matches!(error.code(), Some(CONFLICT | NOT_FOUND))
 }

@@ -26,9 +26,8 @@ use slimfaas_registry::view::Function;
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
 
+use crate::patches::{json_patch, patch_params};
 use crate::record_store;
-use crate::sleep::client::{json_patch, patch_params};
-use crate::sleep::writes::is_superseded;
 use crate::state::KubeOrchestrator;
 
 /// Key of the status with the namespace of the gateways that write it.
@@ -127,7 +126,7 @@ impl StatusWriter<'_> {
         let result = self.reconcile(&mut turn).await;
         turn.needs_retry |= result.is_err();
         if let Err(error) = result
-            && !is_superseded(&error)
+            && !error.is_superseded()
         {
             tracing::warn!(%error, namespace = %turn.namespace, "failed to update {STATUS}; will retry");
             sleep(RETRY_DELAY).await;

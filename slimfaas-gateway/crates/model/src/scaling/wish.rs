@@ -1,4 +1,4 @@
-//! What a person asks of a group or a function, such as `awake until 2027-01-04T18:00:00Z`.
+//! A person's wish for a group or a function, such as `awake until 2027-01-04T18:00:00Z`.
 
 use std::fmt;
 use std::time::Duration;

@@ -1,5 +1,5 @@
 //! Decides what a caller without a token learns of other namespaces, and which pods the
-//! installation trusts across namespaces. Pure.
+//! installation trusts across namespaces.
 //!
 //! SlimFaas (.NET) serves one namespace, whose status and wake routes are open to every caller. A
 //! cluster-wide gateway keeps that for its own namespace. Every other namespace is *isolated*:

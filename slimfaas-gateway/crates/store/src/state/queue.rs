@@ -11,6 +11,7 @@ pub mod call;
 pub mod command;
 mod flow;
 pub mod function;
+pub(crate) mod ledger;
 pub mod pace;
 pub(crate) mod plan;
 pub mod request;

@@ -61,7 +61,7 @@ pub(super) enum HonestOperation {
     Deploy,
 }
 
-/// What the attacker knows of the honest tenant. None of it contains the marker.
+/// The attacker's knowledge of the honest tenant. None of it contains the marker.
 pub(super) struct AttackTarget {
     /// The namespace that is in use, which has [`FRONT`].
     pub(super) shop: String,

@@ -25,7 +25,7 @@ use crate::record_store::RecordStore;
 use crate::sleep::batch::{CronJobFacts, CronJobGroup};
 use crate::sleep::client::{OrphanedRecords, SleepClient};
 use crate::sleep::overlap::Overlap;
-use crate::sleep::writes::{self, SleepWrite};
+use crate::sleep::writes::SleepWrite;
 
 /// Maximum number of concurrent writes. Each reads objects whose size a tenant chooses.
 const WRITES_MAX: usize = 4;
@@ -225,7 +225,7 @@ impl<'a> RestorePass<'a> {
                     let failure = describe_failure(&action, &error);
                     report(&format!("ignored, since nothing is asleep: {failure}"));
                 }
-                Err(error) if writes::is_superseded(&error) => self.unfinished.push(format!(
+                Err(error) if error.is_superseded() => self.unfinished.push(format!(
                     "cannot {action} while it changes, or its old pods terminate"
                 )),
                 Err(error) => self.note_failure(&action, &error),

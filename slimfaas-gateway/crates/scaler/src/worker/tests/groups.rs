@@ -515,7 +515,7 @@ async fn an_off_period_starts_no_queued_call_and_lets_running_ones_end() {
     running.check_group(GroupPhase::Asleep, &[]);
 
     let held = WorkloadState {
-        held_until: Some(slimfaas_platform::clock::utc().timestamp() + 24 * 3600),
+        held_until: Some(clock::utc().timestamp() + 24 * 3600),
         ..WorkloadState::default()
     };
     running.set_state("api", held);

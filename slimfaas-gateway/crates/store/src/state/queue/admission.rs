@@ -11,7 +11,8 @@ use slimfaas_model::spec::WhenFull;
 
 use crate::state::queue::command::{Limit, QueueQuota};
 use crate::state::queue::function::FunctionQueue;
-use crate::state::queue::share::{Amount, QueueHolding, StoreLedger, ledger_key};
+use crate::state::queue::ledger::{StoreLedger, ledger_key};
+use crate::state::queue::share::{Amount, QueueHolding};
 use crate::state::share::AmountUnit;
 
 /// Maximum size of a kept response body, in a store of any size.

@@ -35,8 +35,9 @@ use crate::state::queue::command::{
 };
 use crate::state::queue::flow::{Flow, FlowId};
 use crate::state::queue::function::FunctionQueue;
+use crate::state::queue::ledger::StoreLedger;
 use crate::state::queue::request::{AttemptEnd, QueuedRequest, RequestPhase};
-use crate::state::queue::share::{Amount, QueueHolding, StoreLedger};
+use crate::state::queue::share::{Amount, QueueHolding};
 use crate::state::tables::{Result, StateTable, TableError, TableReader, Tables, decode, pair};
 use crate::state::version::VERSION_FIRST;
 

@@ -1,15 +1,13 @@
-//! The accounts of what clients and namespaces hold in the queues, by which
+//! The accounts of what clients hold in the queues, by which
 //! [`admission`](super::admission) shares the store.
 
 use std::cmp::Reverse;
 use std::ops::{Add, Sub};
 
 use slimfaas_model::codec::{record, tagged};
-use slimfaas_model::net::client::{ClientId, Tenant};
-use slimfaas_model::share::Tally;
+use slimfaas_model::net::client::ClientId;
 use slimfaas_model::spec::WhenFull;
 
-use crate::state::queue::function::FunctionQueue;
 use crate::state::queue::request::{QueuedRequest, RequestPhase};
 
 pub use crate::state::share::Amount;
@@ -183,53 +181,5 @@ impl LargestHolders {
                 .sort_by_key(|(_, holding)| Reverse(holding.total().bytes));
             self.holders.truncate(HOLDERS_KEPT);
         }
-    }
-}
-
-/// The data of each namespace and client in all queues. It follows from the [`FunctionQueue`]s, so
-/// it is not stored. A client counts only where it is among the [`LargestHolders`]; the rest of a
-/// queue is charged to the function's namespace.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct StoreLedger {
-    pub(super) tenants: Tally<Tenant, QueueHolding>,
-    /// By [`ledger_key`].
-    pub(super) clients: Tally<ClientId, QueueHolding>,
-}
-
-impl StoreLedger {
-    pub(crate) fn add(&mut self, queue: &FunctionQueue) {
-        let owner = Tenant::of(&queue.id.namespace);
-        let mut rest = queue.held;
-        for &(client, holding) in queue.holders.iter() {
-            self.clients.add(ledger_key(client, owner), holding);
-            if let ClientId::Tenant(tenant) = client {
-                self.tenants.add(tenant, holding);
-                rest = rest - holding;
-            }
-        }
-        self.tenants.add(owner, rest);
-    }
-
-    /// Removes a queue that has not changed since it was added.
-    pub(crate) fn remove(&mut self, queue: &FunctionQueue) {
-        let owner = Tenant::of(&queue.id.namespace);
-        let mut rest = queue.held;
-        for &(client, holding) in queue.holders.iter() {
-            self.clients.remove(&ledger_key(client, owner), holding);
-            if let ClientId::Tenant(tenant) = client {
-                self.tenants.remove(&tenant, holding);
-                rest = rest - holding;
-            }
-        }
-        self.tenants.remove(&owner, rest);
-    }
-}
-
-/// Returns the account of a client of `tenant` across all queues. The gateway runs the schedules of
-/// all namespaces, which must not have one share together.
-pub(super) fn ledger_key(client: ClientId, tenant: Tenant) -> ClientId {
-    match client {
-        ClientId::Gateway => ClientId::Tenant(tenant),
-        ClientId::Address(_) | ClientId::Tenant(_) => client,
     }
 }

@@ -1,4 +1,4 @@
-//! Decides which namespace an event is for, and what of it may leave the publisher's. Pure.
+//! Decides which namespace an event is for, and what of it may leave the publisher's.
 //!
 //! A publication has one namespace, so the subscribers of others can neither read, delay nor fail
 //! it. To cross a boundary, each side names the other: `shop` publishes `paid@billing`, and a

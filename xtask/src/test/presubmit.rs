@@ -24,6 +24,10 @@ const TESTS: &str = "binary(=manifests) \
 /// The tests of the loopback suite that run against both builds of the gateway.
 const LOCAL_MODE_TESTS: [&str; 2] = ["loopback::commands::", "the_readme_works_as_written"];
 
+/// The tests of the loopback suite that occupy a CPU. Beside a compiler and a cluster, they would
+/// run into timeouts, so they come last.
+const CPU_BOUND_TESTS: [&str; 2] = ["two_gibibytes", "documents_are_kept_up_to_their_limit"];
+
 /// Returns `None` if a build fails. `steps` has the results of the tests.
 pub(super) fn run(steps: &Steps, targets: &Targets, runner: &SuiteRunner) -> Option<()> {
     // Both builds write the same file, so this one comes before any test runs the other.
@@ -37,7 +41,12 @@ pub(super) fn run(steps: &Steps, targets: &Targets, runner: &SuiteRunner) -> Opt
 
     // The black-box tests mostly wait, so the other steps run beside them.
     std::thread::scope(|scope| {
-        scope.spawn(|| steps.run(LOOPBACK, |step| step.tests(&mut loopback.against(&gateway))));
+        scope.spawn(|| {
+            let skips = CPU_BOUND_TESTS.map(|name| format!("--skip={name}"));
+            steps.run(LOOPBACK, |step| {
+                step.tests(loopback.against(&gateway).args(skips))
+            })
+        });
 
         steps.run("clippy and rustdoc", |step| {
             step.check(&mut BUILD.build(&["--all-targets"]))
@@ -59,7 +68,12 @@ pub(super) fn run(steps: &Steps, targets: &Targets, runner: &SuiteRunner) -> Opt
             step.ensure_executed(&["e2e::quick_start::", "e2e::cluster_test::"])
         });
         Some(())
-    })
+    })?;
+
+    steps.run("CPU-bound loopback tests", |step| {
+        step.tests(loopback.against(&gateway).args(CPU_BOUND_TESTS))
+    });
+    Some(())
 }
 
 /// Builds the gateway of the README's first command, and returns the path of a copy.

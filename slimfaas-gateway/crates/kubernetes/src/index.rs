@@ -45,7 +45,7 @@ pub(crate) mod namespaces;
 pub(crate) mod operators;
 mod parse;
 mod plans;
-mod pods;
+pub(crate) mod pods;
 pub(crate) mod policies;
 pub(crate) mod records;
 pub(crate) mod remedies;

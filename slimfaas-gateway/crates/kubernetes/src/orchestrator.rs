@@ -229,7 +229,8 @@ impl CallerIndex for KubeOrchestrator {
     }
 
     fn tenant_at(&self, address: IpAddr) -> Option<Tenant> {
-        Some(Tenant::of(&self.index().pods.at(address)?.namespace))
+        self.pod_addresses
+            .with_pod(address, |pod| Tenant::of(&pod.namespace))
     }
 
     fn leads_to_private_function(&self, address: IpAddr) -> bool {
@@ -258,6 +259,7 @@ impl IdentityIndex for KubeOrchestrator {
     }
 
     fn node_of(&self, address: IpAddr) -> Option<Arc<str>> {
-        self.index().pods.at(address)?.node.clone()
+        self.pod_addresses
+            .with_pod(address, |pod| pod.node.clone())?
     }
 }

@@ -36,6 +36,7 @@ use crate::gateways::own_pod::OwnPod;
 use crate::gateways::secrets::{GatewaySecret, SharedSecret};
 use crate::index::Index;
 use crate::index::gateways::PlanEnvironment;
+use crate::index::pods::PodAddresses;
 use crate::intake::FactIntake;
 use crate::jobs::KubeJobs;
 use crate::record_store::RecordStore;
@@ -106,6 +107,8 @@ pub struct KubeOrchestrator {
     pub(crate) intake: Arc<FactIntake>,
     /// Plans are resolved under the read lock, so that no connection waits for one.
     index: RwLock<Index>,
+    /// The part of the index that can be read without its lock.
+    pub(crate) pod_addresses: Arc<PodAddresses>,
     /// The workload that runs the gateways, once this gateway's pod was found.
     pub(crate) gateway_workload: OnceLock<PodOwner>,
     /// End of the latest known term of any leader; `None` before the election.
@@ -164,6 +167,7 @@ impl KubeOrchestrator {
             records: Arc::default(),
             status_writes: Arc::default(),
             intake,
+            pod_addresses: Arc::clone(&index.pods.by_ip),
             index: RwLock::new(index),
             gateway_workload: OnceLock::new(),
             lease_expiry: watch::Sender::new(None),

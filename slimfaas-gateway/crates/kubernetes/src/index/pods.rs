@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::RwLock;
 use slimfaas_ebpf::contract::NameDigest;
 use slimfaas_ebpf::identity::workload_digest;
 use slimfaas_kube_objects::network_policy::PodLabels;
@@ -32,7 +33,7 @@ pub(crate) struct PodIndex {
     /// Boxed, since the nodes of a B-tree are often half empty.
     by_uid: BTreeMap<Uid, Box<TrackedPod>>,
     by_owner: MultiMap<PodOwner, Uid>,
-    by_ip: MultiMap<IpAddr, Uid>,
+    pub(crate) by_ip: Arc<PodAddresses>,
     by_digest: MultiMap<NameDigest, PodByTrust>,
     /// Pods that may run without a reported address, by namespace.
     without_ip: MultiMap<Arc<str>, Uid>,
@@ -46,12 +47,10 @@ impl PodIndex {
     /// Stores a new or updated pod, which receives calls on `port`.
     pub(super) fn put(&mut self, facts: PodFacts, port: u16, port_use: PortUse) {
         let uid = Uid::clone(&facts.uid);
-        let former = self.remove(&uid);
+        self.by_ip.replace(self.get(&uid), Some(&facts));
+        let former = self.take(&uid);
 
         self.by_owner.insert(facts.owner.clone(), Uid::clone(&uid));
-        for ip in facts.caller_addresses() {
-            self.by_ip.insert(ip, Uid::clone(&uid));
-        }
         if facts.awaits_address() {
             self.without_ip
                 .insert(Arc::clone(&facts.namespace), Uid::clone(&uid));
@@ -70,6 +69,12 @@ impl PodIndex {
     }
 
     pub(super) fn remove(&mut self, uid: &Uid) -> Option<TrackedPod> {
+        self.by_ip.replace(self.get(uid), None);
+        self.take(uid)
+    }
+
+    /// Removes a pod from all maps but that of the addresses.
+    fn take(&mut self, uid: &Uid) -> Option<TrackedPod> {
         let pod = *self.by_uid.remove(uid)?;
         let facts = &pod.facts;
 
@@ -77,9 +82,6 @@ impl PodIndex {
         self.by_owner.remove(&facts.owner, uid);
         self.by_digest
             .remove(&digest(&facts.owner), &PodByTrust::of(facts));
-        for ip in facts.caller_addresses() {
-            self.by_ip.remove(&ip, uid);
-        }
         Some(pod)
     }
 
@@ -176,16 +178,16 @@ impl PodIndex {
 
     /// Returns the only pod with this IP.
     pub(crate) fn at(&self, ip: IpAddr) -> Option<&PodFacts> {
-        let mut uids = self.by_ip.get(&ip);
-        let uid = uids.next()?;
-        if uids.next().is_some() {
-            return None;
-        }
-        self.get(uid)
+        self.by_ip.with_pod(ip, |pod| self.get(&pod.uid))?
     }
 
     pub(super) fn all_at(&self, ip: IpAddr) -> impl Iterator<Item = &PodFacts> {
-        self.by_ip.get(&ip).filter_map(|uid| self.get(uid))
+        let by_ip = self.by_ip.0.read();
+        let pods: Vec<_> = by_ip
+            .get(&ip)
+            .filter_map(|pod| self.get(&pod.uid))
+            .collect();
+        pods.into_iter()
     }
 
     /// Returns the pods with a workload digest that have not ended, the untrusted ones first.
@@ -230,6 +232,60 @@ impl PodIndex {
     fn named(&self, namespace: &str, name: &str) -> Option<&PodFacts> {
         self.iter()
             .find(|pod| &*pod.namespace == namespace && &*pod.name == name)
+    }
+}
+
+/// The pods by address. Each accepted connection is looked up here, so the map has a lock of its
+/// own, which is held for one pod at a time.
+#[derive(Default)]
+pub(crate) struct PodAddresses(RwLock<MultiMap<IpAddr, PodLocation>>);
+
+impl PodAddresses {
+    /// Calls `read` with the only pod that has this IP.
+    pub(crate) fn with_pod<T>(
+        &self,
+        ip: IpAddr,
+        read: impl FnOnce(&PodLocation) -> T,
+    ) -> Option<T> {
+        let by_ip = self.0.read();
+        let mut pods = by_ip.get(&ip);
+        match (pods.next(), pods.next()) {
+            (Some(pod), None) => Some(read(pod)),
+            _ => None,
+        }
+    }
+
+    /// Replaces a pod in one step, so that an update never makes it unknown.
+    fn replace(&self, former: Option<&PodFacts>, current: Option<&PodFacts>) {
+        let mut by_ip = self.0.write();
+        if let Some(pod) = former {
+            for ip in pod.caller_addresses() {
+                by_ip.remove(&ip, &PodLocation::of(pod));
+            }
+        }
+        if let Some(pod) = current {
+            for ip in pod.caller_addresses() {
+                by_ip.insert(ip, PodLocation::of(pod));
+            }
+        }
+    }
+}
+
+/// The facts of a pod that the admission of its connections needs.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct PodLocation {
+    uid: Uid,
+    pub(crate) namespace: Arc<str>,
+    pub(crate) node: Option<Arc<str>>,
+}
+
+impl PodLocation {
+    fn of(pod: &PodFacts) -> Self {
+        Self {
+            uid: Uid::clone(&pod.uid),
+            namespace: Arc::clone(&pod.namespace),
+            node: pod.node.clone(),
+        }
     }
 }
 

@@ -159,6 +159,26 @@ const PASSED: ProbeResult = ProbeResult {
 };
 
 #[test]
+fn the_shared_addresses_follow_the_pods() {
+    let mut index = index();
+    let addresses = Arc::clone(&index.pods.by_ip);
+    let namespace_at =
+        |host: u8| addresses.with_pod([10, 0, 0, host].into(), |pod| pod.namespace.to_string());
+
+    index.put_pod(ready_pod("a", "Job/import", "10.0.0.1"));
+    assert_eq!(namespace_at(1).as_deref(), Some(DEMO));
+
+    let moved = ready_pod("a", "Job/import", "10.0.0.2");
+    let uid = Uid::clone(&moved.uid);
+    index.put_pod(moved);
+    assert_eq!(namespace_at(1), None);
+    assert_eq!(namespace_at(2).as_deref(), Some(DEMO));
+
+    index.remove_pod(&uid);
+    assert_eq!(namespace_at(2), None);
+}
+
+#[test]
 fn pods_belong_to_the_workload_that_controls_them_whatever_their_names() {
     let mut index = index();
     index.put_workload(function("d1", "fib"));

@@ -18,12 +18,14 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::net::client::{ClientId, Tenant};
 use slimfaas_model::share::{Headroom, Share, Tally};
 
+use crate::rejection::ConnectionLimit;
+
 /// Number of concurrent requests that a client or a destination may have as long as any connection
 /// is free.
 const REQUESTS_MIN: u64 = 8;
 
 /// The part of a namespace's share that is kept for clients with few requests.
-pub(crate) const CLIENT_HEADROOM: Headroom = Headroom::Quarter;
+const CLIENT_HEADROOM: Headroom = Headroom::Quarter;
 
 /// The part of a namespace's share that is kept for destinations with few requests.
 pub(crate) const DESTINATION_HEADROOM: Headroom = Headroom::Eighth;
@@ -44,7 +46,7 @@ pub(crate) enum Destination {
 }
 
 /// Returns whether all holders of `share` together have reached into its `headroom`.
-pub(crate) fn is_nearly_full(share: Share, headroom: Headroom) -> bool {
+fn is_nearly_full(share: Share, headroom: Headroom) -> bool {
     share.leaving(headroom, share.used()).is_exceeded()
 }
 
@@ -95,6 +97,54 @@ pub(crate) struct OtherRequests {
     pub(crate) of_tenant: u64,
     pub(crate) of_client: u64,
     pub(crate) of_destination: u64,
+}
+
+/// The load that a new request meets. Both shares include the request.
+pub(crate) struct RequestLoad {
+    pub(crate) all: Share,
+    /// `None` if the installation has only one namespace.
+    pub(crate) of_tenant: Option<Share>,
+    pub(crate) others: OtherRequests,
+    /// A proxy has named the client. The peer itself has no share as a client: it may be an
+    /// undeclared ingress, and its connections are evicted for other peers.
+    pub(crate) is_proxied: bool,
+}
+
+impl RequestLoad {
+    /// Returns the share that the clients and destinations of the namespace divide.
+    pub(crate) fn share(&self) -> Share {
+        self.of_tenant.unwrap_or(self.all)
+    }
+
+    /// Returns whether the request may take the place of one of a larger client.
+    pub(crate) fn may_evict(&self) -> bool {
+        self.is_proxied && is_nearly_full(self.share(), DESTINATION_HEADROOM)
+    }
+
+    /// Returns the first limit that the request exceeds. `calls` returns further requests of its
+    /// destination, and is called only if they matter.
+    pub(crate) fn exceeded_limit(&self, calls: impl FnOnce() -> u64) -> Option<ConnectionLimit> {
+        let share = self.share();
+        // A client that calls many namespaces must not get a new share in each.
+        let admits_client = admits(share, CLIENT_HEADROOM, self.others.of_client)
+            && admits(self.all, CLIENT_HEADROOM, self.others.of_client);
+
+        if self.is_proxied && !admits_client {
+            Some(ConnectionLimit::Client)
+        } else if self.of_tenant.is_some_and(Share::is_exceeded) {
+            Some(ConnectionLimit::Namespace)
+        } else if is_nearly_full(share, DESTINATION_HEADROOM)
+            && !admits(
+                share,
+                DESTINATION_HEADROOM,
+                self.others.of_destination + calls(),
+            )
+        {
+            Some(ConnectionLimit::Destination)
+        } else {
+            None
+        }
+    }
 }
 
 impl RequestShares {
@@ -226,6 +276,34 @@ mod tests {
                 destination,
                 "{used} {held}"
             );
+        }
+    }
+
+    #[test]
+    fn names_the_first_limit_that_a_request_exceeds() {
+        use ConnectionLimit::{Client, Destination, Namespace};
+
+        for (used, of_client, calls, is_proxied, expected) in [
+            (600, 599, 599, true, None),
+            (601, 600, 600, true, Some(Client)),
+            (601, 600, 600, false, None),
+            (701, 0, 700, true, Some(Destination)),
+            (800, 0, 0, true, None),
+            (801, 0, 0, false, Some(Namespace)),
+            (801, 800, 800, true, Some(Client)),
+        ] {
+            let all = Share::new(900, used);
+            let load = RequestLoad {
+                all,
+                of_tenant: Some(all.of(used)),
+                others: OtherRequests {
+                    of_tenant: used - 1,
+                    of_client,
+                    of_destination: 0,
+                },
+                is_proxied,
+            };
+            assert_eq!(load.exceeded_limit(|| calls), expected, "{used}");
         }
     }
 

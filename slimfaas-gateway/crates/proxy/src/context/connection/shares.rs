@@ -11,8 +11,7 @@ use slimfaas_registry::view::Function;
 use super::Connection;
 use crate::client::admission::BudgetHolder;
 use crate::client::shares::{
-    self, CLIENT_HEADROOM, CountedRequest, DESTINATION_HEADROOM, Destination, Evictable,
-    OtherRequests,
+    self, CountedRequest, DESTINATION_HEADROOM, Destination, Evictable, OtherRequests, RequestLoad,
 };
 use crate::context::warnings::SubjectWarnings;
 use crate::rejection::{ConnectionLimit, Rejection};
@@ -132,44 +131,31 @@ impl Connection {
         let (counted, others) = requests.count(tenant, client, destination, evictable);
 
         let all = self.usage();
-        let of_tenant = admission.of_tenant(all, others.of_tenant + 1);
-        let share = of_tenant.unwrap_or(all);
-        let is_nearly_full = shares::is_nearly_full(share, DESTINATION_HEADROOM);
+        let load = RequestLoad {
+            all,
+            of_tenant: admission.of_tenant(all, others.of_tenant + 1),
+            others,
+            is_proxied,
+        };
+        let exceeded = load.exceeded_limit(calls);
 
-        // The peer itself has no share as a client: it may be an undeclared ingress, and its
-        // connections are evicted for other peers.
-        if is_proxied {
-            // A client that calls many namespaces must not get a new share in each.
-            let admits = |share| shares::admits(share, CLIENT_HEADROOM, others.of_client);
-            if !admits(share) || !admits(all) {
-                warn_of_client(address, others.of_client);
-                return Err(self.refuse(ConnectionLimit::Client));
-            }
-            if is_nearly_full
-                && let Some(largest) = requests.evict_for(tenant, share, others.of_client)
-            {
-                if CLIENT_WARNINGS.with(|warnings| warnings.is_due(largest)) {
-                    tracing::warn!(client = %largest, "evicting requests of the largest client");
-                }
-                return Ok((counted, others));
-            }
-        }
-
-        if of_tenant.is_some_and(Share::is_exceeded) {
-            return Err(self.refuse(ConnectionLimit::Namespace));
-        }
-        if is_nearly_full
-            && !shares::admits(share, DESTINATION_HEADROOM, others.of_destination + calls())
-            && !self.is_small_peer()
+        if exceeded == Some(ConnectionLimit::Client) {
+            warn_of_client(address, others.of_client);
+        } else if load.may_evict()
+            && let Some(largest) = requests.evict_for(tenant, load.share(), others.of_client)
         {
-            return Err(self.refuse(ConnectionLimit::Destination));
+            warn_of_eviction(largest);
+            return Ok((counted, others));
         }
-        Ok((counted, others))
-    }
 
-    fn refuse(&self, limit: ConnectionLimit) -> ConnectionLimit {
-        self.gateway().admission.count_refusal();
-        limit
+        match exceeded {
+            None => Ok((counted, others)),
+            Some(ConnectionLimit::Destination) if self.is_small_peer() => Ok((counted, others)),
+            Some(limit) => {
+                admission.count_refusal();
+                Err(limit)
+            }
+        }
     }
 
     /// Peers with few connections are exempt from the share of a destination, so that an attacker
@@ -205,6 +191,12 @@ impl Connection {
 fn warn_of_client(client: IpAddr, requests: u64) {
     if CLIENT_WARNINGS.with(|warnings| warnings.is_due(ClientId::of(client))) {
         tracing::warn!(%client, requests, "client has too many requests in progress");
+    }
+}
+
+fn warn_of_eviction(client: ClientId) {
+    if CLIENT_WARNINGS.with(|warnings| warnings.is_due(client)) {
+        tracing::warn!(%client, "evicting requests of the largest client");
     }
 }
 

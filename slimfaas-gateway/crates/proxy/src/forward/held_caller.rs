@@ -26,11 +26,19 @@ use crate::context::connection::Connection;
 /// Interval between the first checks of a held call. It grows to [`RENEWAL_INTERVAL`].
 const CHECK_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
+/// Interval between the checks of a call from a pod that belongs to no function.
+const BYSTANDER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
 /// Interval at which a relayed connection is reported again, for peers that have missed it.
 const RELAY_REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WaitVerdict {
+    /// The caller is a known pod of no function, so no rule applies to it.
+    Bystander,
+    /// The caller is a function's pod that has started, and calls no member of its group.
+    Started,
+    /// The wait is recorded, or the caller may be a new pod.
     Hold,
     /// Only the caller's own start could end the wait.
     Circular,
@@ -48,20 +56,31 @@ pub(super) async fn until_circular(connection: &Connection, target: &FunctionId)
         }
         previous = verdict;
 
-        let pause = (clock::now() - started) / 10;
-        tokio::time::sleep(pause.clamp(CHECK_INTERVAL_MIN, RENEWAL_INTERVAL)).await;
+        // Frequent checks of thousands of held calls would take the whole traffic thread.
+        let pause = match verdict {
+            WaitVerdict::Bystander => BYSTANDER_CHECK_INTERVAL,
+            WaitVerdict::Started => RENEWAL_INTERVAL,
+            WaitVerdict::Hold | WaitVerdict::Circular => {
+                ((clock::now() - started) / 10).clamp(CHECK_INTERVAL_MIN, RENEWAL_INTERVAL)
+            }
+        };
+        tokio::time::sleep(pause).await;
     }
 }
 
 /// Records on all gateways that the caller waits for `target`, and applies this module's rules.
 pub(super) fn renew_wait(connection: &Connection, target: &FunctionId) -> WaitVerdict {
-    let Caller::Pod { workload, .. } = connection.presumed_caller() else {
-        return WaitVerdict::Hold;
-    };
     let gateway = connection.gateway();
+    // This is read first, so that a pod that becomes known meanwhile is not taken for a bystander.
+    let is_known_pod = gateway.callers.tenant_at(connection.peer.ip()).is_some();
+    let workload = match connection.presumed_caller() {
+        Caller::Pod { workload, .. } => workload,
+        _ if is_known_pod => return WaitVerdict::Bystander,
+        _ => return WaitVerdict::Hold,
+    };
     let view = gateway.registry.view();
     let (Some(caller), Some(target)) = (view.function(&workload), view.function(target)) else {
-        return WaitVerdict::Hold;
+        return WaitVerdict::Bystander;
     };
 
     let now = Tick::of(clock::now());
@@ -70,14 +89,16 @@ pub(super) fn renew_wait(connection: &Connection, target: &FunctionId) -> WaitVe
     let is_passive = service.is_some_and(|service| service.authorization.is_passive());
     let is_member_call = caller.shares_group_with(target) && !is_passive;
 
-    if blocks_start || is_member_call {
-        let wait = WorkloadWait {
-            caller: workload,
-            target: target.id.clone(),
-            blocks_start,
-        };
-        publish(&gateway.registry, wait);
+    if !blocks_start && !is_member_call {
+        return WaitVerdict::Started;
     }
+
+    let wait = WorkloadWait {
+        caller: workload,
+        target: target.id.clone(),
+        blocks_start,
+    };
+    publish(&gateway.registry, wait);
 
     if blocks_start && awaits_start_of(target, caller, &view, now) {
         return WaitVerdict::Circular;

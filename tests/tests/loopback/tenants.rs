@@ -196,7 +196,7 @@ fn another_namespace_neither_reads_nor_delays_an_event() -> Result<()> {
     installation.add_sleeping("stuck.rival", stuck)?;
 
     let headers = format!("{REPORT}Authorization: Bearer secret\r\n");
-    for (publisher, subscriber) in [(SHOP, &orders), (EXTERNAL, &audit)] {
+    for (publisher, subscriber) in [(SHOP, &orders), (INGRESS, &audit)] {
         let answer = installation.send(publisher, "POST /publish-event/paid", &headers)?;
         assert!(spy.requests().is_empty(), "the spy has the event");
         assert_eq!(answer.status, 200, "{}", answer.text());
@@ -236,18 +236,27 @@ fn the_event_of_a_new_pod_waits_for_its_address() -> Result<()> {
 }
 
 #[test]
-fn a_pod_that_is_not_served_publishes_without_its_credentials() -> Result<()> {
-    let mut installation = Installation::start(&[])?;
+fn a_peer_that_may_be_a_tenants_pod_publishes_without_its_credentials() -> Result<()> {
+    const BALANCER: u8 = 21;
+    let proxies = format!("127.0.0.0/8,127.0.0.{BALANCER}");
+    let mut installation = Installation::start(&[("SlimFaas__TrustedProxies", &proxies)])?;
     let audit = installation.add_running("audit.own", json!({EVENTS: "paid"}))?;
 
-    for (publisher, expected) in [(UNSERVED, None), (INGRESS, Some("secret"))] {
+    for (publisher, forwarded, expected) in [
+        (UNSERVED, "", None),
+        (EXTERNAL, "", None),
+        (EXTERNAL, FORWARDED, None),
+        (INGRESS, FORWARDED, Some("secret")),
+        (BALANCER, FORWARDED, Some("secret")),
+    ] {
         audit.forget();
-        installation.send(
-            publisher,
-            "POST /publish-event/paid",
-            "Authorization: secret\r\n",
-        )?;
-        assert_eq!(audit.requests()[0].header("authorization"), expected);
+        let headers = format!("{REPORT}{forwarded}Authorization: secret\r\n");
+        installation.send(publisher, "POST /publish-event/paid", &headers)?;
+        assert_eq!(
+            audit.requests()[0].header("authorization"),
+            expected,
+            "{publisher}"
+        );
     }
     Ok(())
 }
@@ -442,12 +451,20 @@ fn routes_apply_network_policies_to_other_namespaces() -> Result<()> {
             assert_eq!(installation.status(stranger, line)?, 404, "{stranger}");
         }
     }
-    assert_eq!(call_back()?.status, 400);
+    installation.wait("callbacks stay out", || Ok(call_back()?.status == 400))?;
 
     installation.api.delete("networkpolicies", "closed");
     installation.wait("the policy is gone", || {
         Ok(installation.status(RIVAL, CALL)? == 200)
-    })
+    })?;
+    installation.wait("callbacks pass", || Ok(call_back()?.status == 202))?;
+
+    let egress = json!({
+        "metadata": {"name": "confined", "namespace": "rival", "uid": "confined"},
+        "spec": {"podSelector": {}, "policyTypes": ["Egress"]},
+    });
+    installation.api.add_object("networkpolicies", egress);
+    installation.wait("callbacks stay in", || Ok(call_back()?.status == 400))
 }
 
 #[test]

@@ -132,6 +132,11 @@ pub enum Rejection {
     /// [`Self::NotListed`] for an operator, who may learn which budget a namespace exceeds.
     #[error("the namespace is not evaluable, and stays awake: {0}")]
     NotEvaluable(Excess),
+    /// The request must come from a proven namespace, but the pod's connection has no identity tag.
+    #[error(
+        "the node agent had not identified this pod when it connected: try again on a new connection"
+    )]
+    UntaggedPod,
     /// The route only supports the methods in `allow`.
     #[error("this route takes {allow}")]
     MethodNotAllowed {
@@ -378,7 +383,7 @@ impl Rejection {
     pub fn name(&self) -> &'static str {
         match self {
             Self::NotFound => "not-found",
-            Self::NotListed | Self::NotEvaluable(_) => "not-listed",
+            Self::NotListed | Self::NotEvaluable(_) | Self::UntaggedPod => "not-listed",
             Self::MethodNotAllowed { .. } => "method-not-allowed",
             Self::BadRequest(_) => "bad-request",
             Self::Untrusted(Untrusted::Origin) => "untrusted-origin",
@@ -450,6 +455,7 @@ impl Rejection {
             | Self::GatewayUnreached
             | Self::NotListed
             | Self::NotEvaluable(_)
+            | Self::UntaggedPod
             | Self::FunctionRemoved
             | Self::ConnectFailed
             | Self::ResponseTimeout { .. }
@@ -508,6 +514,7 @@ impl Rejection {
             | Self::GatewayUnreached
             | Self::NotListed
             | Self::NotEvaluable(_)
+            | Self::UntaggedPod
             | Self::FunctionRemoved => Side::Gateway,
             Self::StartFailed
             | Self::ConnectFailed
@@ -550,6 +557,7 @@ impl Rejection {
             | Self::GatewayUnreached
             | Self::NotListed
             | Self::NotEvaluable(_)
+            | Self::UntaggedPod
             | Self::FunctionRemoved
             | Self::ConnectFailed
             | Self::ResponseTimeout { .. }

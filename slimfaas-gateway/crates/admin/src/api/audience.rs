@@ -44,7 +44,7 @@ impl Audience {
             Self::Caller(caller, tenancy) => {
                 // A caller that the function excludes sees no more than an external one.
                 visibility::is_internal(caller, &function.id, &function.spec)
-                    || tenancy.reveals_private(&Caller::Outside, &function.id.namespace)
+                    || tenancy.is_open(&function.id.namespace)
             }
         }
     }

@@ -171,7 +171,7 @@ fn admit(
     let mut connection = Connection::new(core, stream, peer, local, drain.clone(), activity, grant);
 
     if let Some(target) = service {
-        connection.service = Some(connection.authorize_service(stream, target)?);
+        connection.service = Some(connection.authorize_service(target)?);
     }
     Some(Rc::new(connection))
 }

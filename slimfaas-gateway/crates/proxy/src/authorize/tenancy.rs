@@ -69,7 +69,10 @@ impl Tenancy {
         self.served == ServedNamespaces::ClusterWide
     }
 
-    fn isolates(&self, namespace: &str) -> bool {
+    /// Returns whether a namespace is a tenant's. The gateway applies the NetworkPolicies of both
+    /// ends to calls from outside it, since the network plugin sees only two separate connections.
+    #[inline]
+    pub(crate) fn isolates(&self, namespace: &str) -> bool {
         self.is_cluster_wide() && namespace != &*self.gateway_namespace
     }
 
@@ -80,15 +83,24 @@ impl Tenancy {
 
     /// Returns whether `caller` may learn the names of a namespace's private functions and jobs.
     pub fn reveals_private(&self, caller: &Caller, namespace: &str) -> bool {
-        let is_open = !self.hides_private && !self.isolates(namespace);
-        is_open || is_inside(caller, namespace)
+        self.is_open(namespace) || is_inside(caller, namespace)
     }
 
-    /// Returns whether the function's NetworkPolicies apply to calls from outside its namespace.
-    /// The network plugin sees only the gateway as their source.
-    #[inline]
-    pub(crate) fn applies_policies(&self, function: &Function) -> bool {
-        function.workload.has_network_policies && self.isolates(&function.id.namespace)
+    /// Returns whether every caller may learn the private names of a namespace.
+    pub fn is_open(&self, namespace: &str) -> bool {
+        !self.hides_private && !self.isolates(namespace)
+    }
+
+    /// Returns whether `source` may send result callbacks to `receiver`. A callback has no connection
+    /// on which NetworkPolicies could be evaluated, so any policy of either tenant forbids it.
+    pub(crate) fn allows_callback(&self, source: &Function, receiver: &Function) -> bool {
+        if source.id.namespace == receiver.id.namespace || !self.isolates(&receiver.id.namespace) {
+            return true;
+        }
+
+        let may_restrict_egress =
+            source.workload.has_network_policies && self.isolates(&source.id.namespace);
+        !may_restrict_egress && !receiver.workload.has_network_policies
     }
 
     /// Returns whether a caller may read the metrics, which name the workloads of all namespaces.

@@ -54,6 +54,8 @@ pub(crate) struct Connection {
     /// The workload that the kernel named at accept time; `NameDigest::NONE` if the caller is
     /// external. Its permissions are looked up per request.
     kernel_workload_digest: Option<NameDigest>,
+    /// The client's identity, if the kernel has authenticated it.
+    identity: Option<IdentityEntry>,
     /// The kernel has authenticated the client as a node agent.
     pub(crate) is_agent: bool,
     /// The client of a Service, if the connection was accepted on the port of one.
@@ -62,6 +64,8 @@ pub(crate) struct Connection {
     caller_by_address: OnceCell<Caller>,
     /// The peer counts as a proxy before this time.
     proxy_until: Cell<Tick>,
+    /// The function that NetworkPolicies have last let the peer call, and the expiry of that verdict.
+    allowed_route: RefCell<Option<(Arc<Live>, Tick)>>,
     /// The counters that the last request used.
     cached_counters: RefCell<Option<CallerCounters>>,
     pub(crate) activity: Arc<ConnectionActivity>,
@@ -113,6 +117,7 @@ impl Connection {
 
             // The client's identity.
             kernel_workload_digest,
+            identity: kernel_workload_digest.and(identity.copied()),
             is_agent,
             service: None,
             caller_by_address: OnceCell::new(),
@@ -125,6 +130,7 @@ impl Connection {
             admitted,
 
             // Filled in by requests.
+            allowed_route: RefCell::default(),
             cached_counters: RefCell::default(),
             streams: Streams::default(),
             upload_waker: Cell::default(),
@@ -229,16 +235,26 @@ impl Connection {
         let gateway = self.gateway();
         let names_tenant =
             gateway.tenancy.is_cluster_wide() && gateway.payer(client).tenant.is_some();
-        if !names_tenant || self.has_proxy_address() {
-            return true;
-        }
+        !names_tenant || self.is_known_proxy()
+    }
 
+    /// Returns whether the peer is a proxy of the installation, and cannot be a tenant's new pod.
+    pub(crate) fn is_known_proxy(&self) -> bool {
+        let gateway = self.gateway();
         // The cached trust may date from the time at which the pod was unknown.
-        self.peer_pod().is_some_and(|pod| {
-            gateway
-                .tenancy
-                .trusts_as_proxy(self.peer.ip(), Some(&pod), &gateway.trusted_proxies)
-        })
+        match self.peer_pod() {
+            Some(pod) => gateway.tenancy.trusts_as_proxy(
+                self.peer.ip(),
+                Some(&pod),
+                &gateway.trusted_proxies,
+            ),
+            None => self.has_proxy_address(),
+        }
+    }
+
+    /// Returns whether the connection needs an identity tag to count as internal, and has none.
+    pub(crate) fn lacks_tag(&self) -> bool {
+        self.kernel_workload_digest == Some(NameDigest::NONE)
     }
 
     /// Returns whether the peer may name its clients. Only a yes is cached, since a pod may become

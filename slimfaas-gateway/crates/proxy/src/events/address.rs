@@ -34,7 +34,7 @@ pub(super) struct EventAddress {
     pub(super) namespace: Arc<str>,
     /// The event as subscribers list it: `paid`, or `paid@shop` if it comes from `shop`.
     pub(super) subscription: Arc<str>,
-    /// The publisher is in another namespace.
+    /// The publisher may be in another namespace, so its credentials are removed.
     pub(super) is_foreign: bool,
 }
 

@@ -7,7 +7,7 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use http::{Response, request};
+use http::{HeaderValue, Response, Version, header, request};
 use slimfaas_model::access::caller::Caller;
 use slimfaas_platform::clock;
 use slimfaas_registry::view::View;
@@ -24,6 +24,8 @@ use super::spool::Payload;
 use super::stored::{self, EventOrigin};
 use super::subscribers::{DeliveryTarget, Subscribers};
 use super::{cloud_event, receive};
+use crate::authorize::call::RequestSender;
+use crate::authorize::visibility::is_inside;
 use crate::client::request_body::ClientBody;
 use crate::client::shares::Destination;
 use crate::context::connection::{Connection, IDENTIFY_INTERVAL, IDENTIFY_TIMEOUT};
@@ -63,6 +65,13 @@ pub(crate) async fn serve(
     }
     let received = match receive_event(&connection, events, &call, &head, body).await {
         Ok(received) => received,
+        // Only a new connection can get a tag.
+        Err(ForwardFailure::Final(Rejection::UntaggedPod)) if head.version < Version::HTTP_2 => {
+            let mut response = outcome.reject(Rejection::UntaggedPod);
+            let close = HeaderValue::from_static("close");
+            response.headers_mut().insert(header::CONNECTION, close);
+            return response;
+        }
         Err(failure) => return outcome.fail(failure),
     };
 
@@ -106,7 +115,7 @@ async fn identify_publisher(
         // The publisher is identified even for an unknown event, so that response times do not
         // distinguish unknown events from private ones.
         let publisher = connection.caller(head).await;
-        let address = resolve_address(connection, &publisher, name).await;
+        let address = resolve_address(connection, head, &publisher, name).await?;
         match Subscribers::find(
             connection,
             &events.external,
@@ -123,15 +132,15 @@ async fn identify_publisher(
 }
 
 /// Resolves the name of an event, and waits briefly if its namespace is being listed.
-async fn resolve_address(connection: &Connection, publisher: &Caller, name: &str) -> EventAddress {
+async fn resolve_address(
+    connection: &Connection,
+    head: &request::Parts,
+    publisher: &Caller,
+    name: &str,
+) -> Result<EventAddress, Rejection> {
     let gateway = connection.gateway();
     // The clients of the installation's proxies are external, wherever the proxies run.
-    let pod = connection.peer_pod();
-    let is_proxy = gateway.tenancy.trusts_as_proxy(
-        connection.peer.ip(),
-        pod.as_ref(),
-        &gateway.trusted_proxies,
-    );
+    let is_proxy = connection.is_known_proxy();
     let pod_namespace = if is_proxy {
         None
     } else {
@@ -140,18 +149,28 @@ async fn resolve_address(connection: &Connection, publisher: &Caller, name: &str
     let mut address =
         EventAddress::resolve(&gateway.tenancy, publisher, pod_namespace.as_deref(), name);
 
-    // A pod whose namespace is not served publishes as an external caller, but is a tenant's too.
-    if !is_proxy
-        && let Some(pod) = pod
-        && !pod.is_ingress
+    // Without its tag, a trusted pod would reach the subscribers of external events.
+    if address.is_foreign
+        && connection.lacks_tag()
+        && connection.sender(head) == RequestSender::Peer
+        && let Some(home) = &pod_namespace
+        && home != gateway.tenancy.gateway_namespace()
+        && is_inside(&connection.presumed_caller(), home)
     {
-        address.is_foreign |= pod.workload.namespace != address.namespace;
+        return Err(Rejection::UntaggedPod);
+    }
+
+    // A peer that publishes as an external caller may be a tenant's pod, which is new or whose
+    // namespace is not served.
+    if gateway.tenancy.is_cluster_wide() && !is_proxy && *publisher != Caller::Operator {
+        let pod = connection.peer_pod();
+        address.is_foreign |= pod.is_none_or(|pod| pod.workload.namespace != address.namespace);
     }
 
     // `Subscribers::find` handles a namespace that stays unlisted.
     let is_listed = |view: &View| view.listing().covers(&address.namespace);
     gateway.registry.wait_for_listing(is_listed).await;
-    address
+    Ok(address)
 }
 
 /// A valid event whose body is complete.
@@ -195,7 +214,7 @@ async fn receive_event(
             let name = receive::name_in_body(event_types)?;
             // This event holds its body and a permit, so it must not wait for a new pod.
             let publisher = connection.caller(head).await;
-            let address = resolve_address(connection, &publisher, &name).await;
+            let address = resolve_address(connection, head, &publisher, &name).await?;
             (publisher, address)
         }
     };

@@ -475,14 +475,9 @@ fn authorize_options(
         let view = gateway.registry.view();
         let receiver = policy.authorize(&url, |name| {
             let is_by_host = false;
-            let receiver = route::find_function(&view, name, is_by_host)?;
-
-            // A callback has no connection on which NetworkPolicies could be evaluated.
-            let is_foreign = receiver.id.namespace != function.id.namespace;
-            if is_foreign && gateway.tenancy.applies_policies(receiver) {
-                return None;
-            }
-            Some(Arc::clone(receiver))
+            route::find_function(&view, name, is_by_host)
+                .filter(|receiver| gateway.tenancy.allows_callback(function, receiver))
+                .cloned()
         })?;
         options.context = context_headers(call.headers);
         options

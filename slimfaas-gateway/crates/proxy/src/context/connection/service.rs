@@ -5,22 +5,19 @@ use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
 
-use slimfaas_ebpf::contract::IdentityEntry;
 use slimfaas_ebpf::identity::namespace_digest;
 use slimfaas_model::access::caller::Caller;
 use slimfaas_model::access::visibility::Visibility;
 use slimfaas_model::scaling::group::GroupPhase;
 use slimfaas_model::service::ServiceTarget;
 use slimfaas_model::spec::UpstreamProtocol;
-use slimfaas_platform::clock;
-use slimfaas_platform::net::TcpStream;
-use slimfaas_platform::net::socket_options::kernel_caller;
+use slimfaas_platform::clock::{self, Tick};
 use slimfaas_registry::pod::PodState;
 use slimfaas_registry::view::Function;
 use slimfaas_registry::{PolicyQuery, PolicyVerdict};
 use tokio::sync::Notify;
 
-use super::{Connection, authenticated};
+use super::Connection;
 use crate::authorize::role::CallerRole;
 use crate::authorize::service::{ServiceAuthorization, ServicePeer, ServiceTraffic};
 
@@ -31,6 +28,10 @@ pub(crate) const IDENTIFY_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum delay of a connection whose treatment depends on the caller's identity.
 pub(crate) const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Time for which a connection keeps the permission of NetworkPolicies to call a function, since
+/// their evaluation is too expensive for each request.
+const POLICY_RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+
 /// The client of a connection to a Service's port.
 pub(crate) struct ServiceClient {
     pub(crate) authorization: ServiceAuthorization,
@@ -38,32 +39,19 @@ pub(crate) struct ServiceClient {
     pub(crate) goaway: Notify,
     /// The client's HTTP version. The pods speak it too, if the client otherwise connects to them.
     pub(crate) protocol: Cell<UpstreamProtocol>,
-    /// The client's identity, if the kernel has authenticated it.
-    identity: Option<IdentityEntry>,
 }
 
 impl Connection {
     /// Applies the function's visibility to a connection for `target`. Returns `None` if it must be
     /// closed.
-    pub(crate) fn authorize_service(
-        &self,
-        stream: &TcpStream,
-        target: &ServiceTarget,
-    ) -> Option<Box<ServiceClient>> {
+    pub(crate) fn authorize_service(&self, target: &ServiceTarget) -> Option<Box<ServiceClient>> {
         let function = Arc::clone(self.gateway().registry.view().function(&target.function)?);
         let caller = self.known_caller().unwrap_or(Caller::Outside);
 
-        // Only the workload's name was kept at accept time, so its full identity is queried again.
-        // If that fails, the peer counts as unauthenticated.
-        let kernel_reply = if self.kernel_workload_digest.is_some() {
-            kernel_caller(stream).unwrap_or_default()
-        } else {
-            None
-        };
         let peer = ServicePeer {
             caller: &caller,
             address: self.peer.ip(),
-            entry: kernel_reply.as_ref().and_then(authenticated),
+            entry: self.identity.as_ref(),
             is_proxy: self.has_proxy_address(),
         };
 
@@ -77,7 +65,6 @@ impl Connection {
             authorization,
             goaway: Notify::new(),
             protocol: Cell::new(function.spec.protocol),
-            identity: peer.entry.copied(),
         }))
     }
 
@@ -105,10 +92,27 @@ impl Connection {
     /// ports of Services and of the dashboard have admitted their clients already.
     #[inline]
     pub(crate) fn passes_policies(&self, function: &Function) -> bool {
-        !function.workload.has_network_policies
+        !self.gateway().tenancy.isolates(&function.id.namespace)
             || self.service.is_some()
             || self.guard().is_some()
-            || self.check_policies(function).is_allowed
+            || self.is_route_allowed(function)
+    }
+
+    fn is_route_allowed(&self, function: &Function) -> bool {
+        let now = Tick::of(clock::now());
+        if let Some((live, expiry)) = &*self.allowed_route.borrow()
+            && Arc::ptr_eq(live, &function.live)
+            && now < *expiry
+        {
+            return true;
+        }
+
+        let is_allowed = self.check_policies(function).is_allowed;
+        if is_allowed {
+            let expiry = now + POLICY_RECHECK_INTERVAL;
+            *self.allowed_route.borrow_mut() = Some((Arc::clone(&function.live), expiry));
+        }
+        is_allowed
     }
 
     /// Waits briefly if a peer that the policies have rejected may be a new pod, and returns whether
@@ -133,20 +137,18 @@ impl Connection {
         // A Service without a selector is a further route of a function that has routes. Within a
         // namespace, only visibility decides on routes.
         if pod_port.is_none() && function.spec.has_routes {
-            let crosses_boundary = self.gateway().tenancy.applies_policies(function)
+            let crosses_boundary = self.gateway().tenancy.isolates(&function.id.namespace)
                 && self.pod_namespace().as_ref() != Some(&function.id.namespace);
             if !crosses_boundary {
                 return PolicyVerdict::ALLOW;
             }
         }
 
-        let Some(port) = pod_port.or(function.plan.port) else {
-            return PolicyVerdict::DENY;
-        };
-
+        // A function without a port matches only the rules for all ports.
+        let port = pod_port.or(function.plan.port).unwrap_or(0);
         self.gateway().callers.check_policies(PolicyQuery {
             address: self.peer.ip(),
-            identity: service.and_then(|service| service.identity.as_ref()),
+            identity: self.identity.as_ref(),
             function: &function.id,
             port,
         })
@@ -197,8 +199,8 @@ impl Connection {
         self.service.is_some() && self.role(function) == CallerRole::Member
     }
 
-    /// Returns the caller for decisions that open nothing private. The first connections of a pod
-    /// have no tag, so its address is enough.
+    /// Returns the caller for decisions that open no private path. The first connections of a pod
+    /// have no tag, so its address is enough, as it is for a network plugin.
     pub(crate) fn presumed_caller(&self) -> Caller {
         let caller = match self.known_caller() {
             Some(Caller::Outside) => self.gateway().callers.identify_now(self.peer),
@@ -209,8 +211,9 @@ impl Connection {
 
     /// Returns the caller's role, as far as it is known now.
     pub(crate) fn role(&self, function: &Function) -> CallerRole {
-        let identity = self.service.as_ref().and_then(|service| service.identity);
-        if identity.is_some_and(|entry| entry.namespace != namespace_digest(&function.id.namespace))
+        if self.service.is_some()
+            && let Some(identity) = &self.identity
+            && identity.namespace != namespace_digest(&function.id.namespace)
         {
             return CallerRole::Outsider;
         }

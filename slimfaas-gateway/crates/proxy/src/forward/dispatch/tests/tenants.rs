@@ -1,0 +1,88 @@
+//! Tests of the calls that a pod of another namespace sends to a cluster-wide gateway.
+
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+
+use slimfaas_model::net::client::Tenant;
+use slimfaas_registry::{PolicyQuery, PolicyVerdict};
+
+use super::*;
+use crate::authorize::tenancy::Tenancy;
+
+/// A cluster in which every peer is a Job of the namespace `bank`.
+#[derive(Default)]
+struct BankJob {
+    denies_egress: AtomicBool,
+    lookups: AtomicU32,
+}
+
+impl CallerIndex for BankJob {
+    fn identify(&self, peer: SocketAddr, _: SocketAddr) -> BoxFuture<'_, Caller> {
+        Box::pin(std::future::ready(self.identify_now(peer).unwrap()))
+    }
+
+    fn identify_now(&self, _: SocketAddr) -> Option<Caller> {
+        self.lookups.fetch_add(1, Ordering::Relaxed);
+        let job = FunctionId::new("bank", "import");
+        Some(Caller::Job { job })
+    }
+
+    fn tenant_at(&self, _: IpAddr) -> Option<Tenant> {
+        Some(Tenant::of("bank"))
+    }
+
+    fn check_policies(&self, _: PolicyQuery<'_>) -> PolicyVerdict {
+        if self.denies_egress.load(Ordering::Relaxed) {
+            PolicyVerdict::DENY
+        } else {
+            PolicyVerdict::ALLOW
+        }
+    }
+}
+
+async fn connect_job() -> (Arc<BankJob>, Connection, Arc<Function>) {
+    let options = [
+        ("SlimFaas__Orchestrator", "Kubernetes"),
+        ("SlimFaas__Namespace", "own"),
+        ("SlimFaas__NamespaceLabel", "served=yes"),
+    ];
+    let options = options.map(|(name, value)| (name.into(), value.into()));
+    let config = slimfaas_config::env::load(options).unwrap().config;
+
+    let job = Arc::new(BankJob::default());
+    let registry = Registry::new("own");
+    let gateway = Gateway {
+        callers: Arc::<BankJob>::clone(&job),
+        tenancy: Tenancy::of(&config),
+        ..gateway(&registry)
+    };
+    let (_signal, drain) = drain::channel();
+    let connection = connect(gateway, drain).await;
+    (job, connection, put_function(&registry, "pod"))
+}
+
+#[tokio::test(start_paused = true)]
+async fn egress_policies_apply_although_the_target_has_no_policy() {
+    let (job, connection, function) = connect_job().await;
+    assert!(!function.workload.has_network_policies);
+
+    for _ in 0..3 {
+        assert!(connection.passes_policies(&function));
+    }
+    assert_eq!(job.lookups.load(Ordering::Relaxed), 1);
+
+    job.denies_egress.store(true, Ordering::Relaxed);
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert!(!connection.passes_policies(&function));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_held_call_of_a_bystander_is_rarely_checked() {
+    let (job, connection, function) = connect_job().await;
+
+    let checks = held_caller::until_circular(&connection, &function.id);
+    let result = tokio::time::timeout(Duration::from_secs(8), checks).await;
+
+    assert!(result.is_err());
+    assert_eq!(job.lookups.load(Ordering::Relaxed), 2);
+}

@@ -131,6 +131,14 @@ impl ProposedBytes {
     }
 }
 
+/// Returns the bytes of a `queue` that the proposals of other clients are expected to take.
+///
+/// Some may be stored already and so count twice, and the state machine may reject others. They
+/// therefore count for at most half of the free room, or one client's burst would close the queue.
+fn expected_growth(queue: Share, proposed_bytes: u64) -> u64 {
+    proposed_bytes.min(queue.free() / 2)
+}
+
 /// An encoded request, which counts in [`ProposedBytes`] until it is dropped.
 struct ProposedRequest {
     intake: Arc<IntakeShared>,
@@ -278,13 +286,16 @@ impl IntakeShared {
         }
 
         let mut usage = self.store.usage(function, client).after_eviction(when_full);
+        let quota = self.quota();
         let for_function = proposing.by_function.held(function);
+        let own = by_client.min(for_function);
+        let queue = Share::new(quota.function_bytes, usage.queue.total().bytes);
         usage.store.bytes += proposing.total;
         usage.tenant.pending.bytes += by_tenant;
-        usage.queue.pending.bytes += for_function;
-        usage.client.pending.bytes += by_client.min(for_function);
+        usage.queue.pending.bytes += own + expected_growth(queue, for_function - own);
+        usage.client.pending.bytes += own;
 
-        match usage.limit_reached(&self.quota(), bytes) {
+        match usage.limit_reached(&quota, bytes) {
             Some(limit) => Err(store_full(&self.store, function, client, limit)),
             None => Ok(()),
         }
@@ -792,5 +803,16 @@ fn upload_rejection(error: UploadError) -> Rejection {
         },
         UploadError::Full => Rejection::StorageFull,
         UploadError::NoMajority | UploadError::Failed => Rejection::QueueUnavailable,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_proposals_of_others_leave_room_in_a_queue() {
+        assert_eq!(expected_growth(Share::new(900, 0), 200), 200);
+        assert_eq!(expected_growth(Share::new(900, 800), 200), 50);
     }
 }

@@ -129,6 +129,16 @@ impl Tenants {
         Ok(sleeper)
     }
 
+    /// A busy API server times out on the collection, and the next attempt deletes the rest.
+    fn delete_services(&self) -> Result<()> {
+        Wait::new("the deletion of the Services", TIMEOUT)
+            .retrying_errors()
+            .until(|| {
+                self.plane.delete("/api/v1/namespaces/rival/services")?;
+                Ok(true)
+            })
+    }
+
     fn create_services(&self, count: usize, keys: usize) -> Result<()> {
         let selector: Map<_, _> = (0..keys)
             .map(|key| (format!("{key:x}"), json!("")))
@@ -186,12 +196,12 @@ fn large_services_cost_nothing_until_their_namespace_opts_in_and_then_close_only
         tenants.await_excess("memory")?;
         tenants.check_wake("third")?;
 
-        tenants.plane.delete("/api/v1/namespaces/rival/services")?;
+        tenants.delete_services()?;
         tenants.await_function("web.rival")?;
 
         tenants.create_services(1, 100_000)?;
         tenants.await_excess("object_size")?;
-        tenants.plane.delete("/api/v1/namespaces/rival/services")?;
+        tenants.delete_services()?;
         tenants.await_function("web.rival")?;
 
         tenants.set_label("rival", None)?;

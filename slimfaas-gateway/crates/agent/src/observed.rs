@@ -31,8 +31,8 @@ use crate::api_server::objects::{
 };
 use crate::limits::AgentLimit;
 
-/// Maximum number of cached pods, so that their workloads always fit the kernel's map. Tests reach
-/// it sooner.
+/// Maximum number of cached pods, so that their workloads always fit the kernel's map. A pod with
+/// long names counts as several. Tests reach the limit sooner.
 pub(crate) const PODS_MAX: usize = if cfg!(test) { 64 } else { KNOWN_MAX as usize };
 
 /// The inode number of a cgroup directory; never reused.
@@ -325,10 +325,14 @@ impl ObservedState {
         let former_impact = match self.pods.get(&pod.uid) {
             Some(former) if *former == *pod => return PolicyImpact::Unaffected,
             Some(former) => self.impact_of(former),
-            None if self.pods.count_all() >= PODS_MAX => self.evict(),
             None => PolicyImpact::Unaffected,
         };
         let mut impact = self.impact_of(&pod).max(former_impact);
+        while self.pods.slots_with(&pod) > PODS_MAX
+            && let Some(eviction_impact) = self.evict()
+        {
+            impact = impact.max(eviction_impact);
+        }
 
         // An outdated denial would leave the pod open.
         let needs_new_guard =
@@ -350,22 +354,17 @@ impl ObservedState {
 
     /// Drops a pod of the largest namespace that does not run here, so that a tenant can only
     /// displace its own pods.
-    fn evict(&mut self) -> PolicyImpact {
-        let Some(namespace) = self.pods.largest_namespace().cloned() else {
-            return PolicyImpact::Unaffected;
-        };
-        let victim = self
+    fn evict(&mut self) -> Option<PolicyImpact> {
+        let namespace = Arc::clone(self.pods.largest_namespace()?);
+        let uid = self
             .pods
             .in_namespace(&namespace)
             .find(|pod| !self.cgroups.pods.contains_key(&pod.uid))
-            .map(|pod| Arc::clone(&pod.uid));
-        let Some(uid) = victim else {
-            return PolicyImpact::Unaffected;
-        };
+            .map(|pod| Arc::clone(&pod.uid))?;
 
         self.evicted += 1;
         self.exceeded.insert(AgentLimit::Pods, namespace);
-        self.mark_deleted(uid)
+        Some(self.mark_deleted(uid))
     }
 
     fn remove_pod(&mut self, uid: &str) {

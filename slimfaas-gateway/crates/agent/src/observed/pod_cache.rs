@@ -14,6 +14,35 @@ use crate::api_server::objects::NodePod;
 
 type PodUid = Arc<str>;
 
+/// Bytes of names for which a pod takes one slot of the cache; about twice the usual.
+const SLOT_BYTES: usize = 384;
+
+/// Returns the slots that a pod takes, so that one limit bounds both the pods and their memory.
+/// The rules of local pods have an allowance of their own.
+fn slots_of(pod: &NodePod) -> usize {
+    let PodOwner {
+        namespace,
+        kind,
+        name,
+    } = &pod.owner;
+    let names = [
+        &pod.uid,
+        &pod.name,
+        &pod.node,
+        &pod.service_account,
+        namespace,
+        kind,
+        name,
+    ];
+    let group = pod.group.as_ref().map(|group| &group.name);
+
+    let names = names.into_iter().chain(&pod.mirror_of).chain(group);
+    names
+        .map(|name| name.len())
+        .sum::<usize>()
+        .div_ceil(SLOT_BYTES)
+}
+
 /// The properties of a pod that decide how its workload is treated as a caller. Usually all pods of
 /// a workload have the same.
 #[derive(Clone, PartialEq, Eq)]
@@ -87,9 +116,13 @@ enum Direction {
 
 impl Direction {
     fn apply_to_count(self, count: &mut usize) {
+        self.apply_to_sum(count, 1);
+    }
+
+    fn apply_to_sum(self, sum: &mut usize, amount: usize) {
         match self {
-            Self::In => *count += 1,
-            Self::Out => *count -= 1,
+            Self::In => *sum += amount,
+            Self::Out => *sum -= amount,
         }
     }
 
@@ -103,7 +136,7 @@ impl Direction {
 
 #[derive(Default, PartialEq)]
 struct NamespaceCounts {
-    pods: usize,
+    slots: usize,
     managed_pods: usize,
 }
 
@@ -132,6 +165,7 @@ pub(crate) struct PodCache {
     workloads: BTreeMap<PodOwner, Vec<(CallerTraits, usize)>>,
     namespaces: BTreeMap<Arc<str>, NamespaceCounts>,
     nodes: BTreeMap<Arc<str>, NodeCounts>,
+    slots: usize,
     expected_agents: usize,
     changed: ChangedCallers,
 }
@@ -224,7 +258,9 @@ impl PodCache {
         let namespace = &pod.owner.namespace;
         let counts = self.namespaces.entry(Arc::clone(namespace)).or_default();
 
-        direction.apply_to_count(&mut counts.pods);
+        let slots = slots_of(pod);
+        direction.apply_to_sum(&mut self.slots, slots);
+        direction.apply_to_sum(&mut counts.slots, slots);
         if pod.is_managed() {
             direction.apply_to_count(&mut counts.managed_pods);
         }
@@ -281,8 +317,9 @@ impl PodCache {
         }
     }
 
-    pub(crate) fn count_all(&self) -> usize {
-        self.pods.len()
+    /// Returns the slots that all pods would take after [`Self::put`].
+    pub(crate) fn slots_with(&self, pod: &NodePod) -> usize {
+        self.slots + slots_of(pod) - self.get(&pod.uid).map_or(0, slots_of)
     }
 
     pub(crate) fn get(&self, uid: &str) -> Option<&NodePod> {
@@ -321,7 +358,7 @@ impl PodCache {
 
     pub(crate) fn largest_namespace(&self) -> Option<&Arc<str>> {
         let namespaces = self.namespaces.iter();
-        let (name, _) = namespaces.max_by_key(|(_, counts)| counts.pods)?;
+        let (name, _) = namespaces.max_by_key(|(_, counts)| counts.slots)?;
         Some(name)
     }
 

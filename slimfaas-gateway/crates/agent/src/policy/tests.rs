@@ -195,6 +195,34 @@ fn static_pods_are_open_but_forged_mirror_pods_open_nothing() {
 }
 
 #[test]
+fn pods_that_grow_displace_only_their_own_namespace() {
+    let mut observed = node();
+    for id in 100..125 {
+        add(&mut observed, id, ["n2", "shop", "web"], json!({}));
+    }
+    for id in 200..220 {
+        add(&mut observed, id, ["n2", "evil", "web"], json!({}));
+    }
+    assert!(observed.exceeded.is_empty());
+
+    let long: Arc<str> = "x".repeat(253).into();
+    let small: Vec<_> = observed.pods.in_namespace("evil").cloned().collect();
+    for mut pod in small {
+        pod.owner.kind.clone_from(&long);
+        pod.owner.name.clone_from(&long);
+        pod.service_account.clone_from(&long);
+        observed.apply(NodeChange::Pod(Box::new(pod)));
+    }
+
+    assert_eq!(observed.pods.in_namespace("shop").count(), 25);
+    assert!(observed.pods.in_namespace("evil").count() <= (PODS_MAX - 25) / 3);
+    assert_eq!(
+        observed.exceeded,
+        [(AgentLimit::Pods, "evil".into())].into()
+    );
+}
+
+#[test]
 fn a_flood_of_pods_displaces_only_its_own_namespace() {
     let mut observed = node();
     add(&mut observed, 10, ["n2", "shop", "early"], json!({}));

@@ -69,6 +69,14 @@ impl NamespaceWishes {
         })
     }
 
+    /// Returns whether a hold with this `key` would count without displacing a wish whose time is
+    /// after `now`, in Unix seconds.
+    pub fn has_room_for(&self, key: &str, now: i64) -> bool {
+        let wishes = self.by_key.values().filter_map(|text| Wish::parse(text));
+        let pending = wishes.filter(|wish| wish.time.timestamp() > now).count();
+        pending < WISHES_MAX || self.by_key.contains_key(key)
+    }
+
     /// Returns the wish with this `key`, if it is a hold.
     pub fn hold(&self, key: &str) -> Option<Wish> {
         Wish::parse(self.by_key.get(key)?).filter(|wish| wish.verb == WishVerb::Hold)
@@ -91,6 +99,24 @@ mod tests {
 
     use super::*;
     use crate::fixtures::decoded;
+
+    #[test]
+    fn at_the_limit_a_hold_can_be_changed_but_not_added() {
+        let data: BTreeMap<_, _> = (0..WISHES_MAX)
+            .map(|number| {
+                (
+                    format!("group.{number}"),
+                    "awake until 1970-01-01T00:01:00Z",
+                )
+            })
+            .collect();
+        let object = json!({"metadata": {"namespace": "shop", "uid": "u"}, "data": data});
+        let wishes = NamespaceWishes::of(decoded(&object)).unwrap();
+
+        assert!(wishes.has_room_for("group.0", 59));
+        assert!(!wishes.has_room_for("group.new", 59));
+        assert!(wishes.has_room_for("group.new", 60));
+    }
 
     #[test]
     fn old_and_invalid_wishes_do_not_crowd_out_a_hold() {

@@ -4,6 +4,7 @@
 //! and then wait in one queue with those of the others, so no tenant delays another by more than
 //! one write.
 
+mod rate_limit;
 mod turn;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,18 +18,15 @@ use slimfaas_kube_objects::watches::{self, WatchNotice};
 use slimfaas_kube_objects::wishes::STATUS;
 use slimfaas_orchestrator::WishHandler;
 use slimfaas_platform::clock;
-use tokio::sync::Semaphore;
 use tokio::time::MissedTickBehavior;
 
+use self::rate_limit::WritePermits;
 use self::turn::{NamespaceTurn, StatusWriter, StoredStatus};
 pub(crate) use self::turn::{remove, store_hold};
 use crate::state::KubeOrchestrator;
 
 /// Time in which changes are collected for one turn.
 const DEBOUNCE: Duration = Duration::from_secs(1);
-
-/// Maximum number of namespaces that write at once.
-const CONCURRENCY: usize = 4;
 
 enum StatusChange {
     Stored(StoredStatus),
@@ -42,8 +40,10 @@ struct StatusReconciler {
     stored: BTreeMap<Arc<str>, StoredStatus>,
     /// The namespaces whose status may be outdated. A follower keeps them for its election.
     changed: BTreeSet<Arc<str>>,
-    /// The state of each namespace between its turns, or `None` during one.
-    turns: BTreeMap<Arc<str>, Option<NamespaceTurn>>,
+    /// The state of each namespace between its turns.
+    idle: BTreeMap<Arc<str>, NamespaceTurn>,
+    /// The namespaces that are taking a turn.
+    running: BTreeSet<Arc<str>>,
     /// Registry generation up to which changes were collected.
     generation: u64,
 }
@@ -52,7 +52,7 @@ pub(crate) async fn run(kube: &KubeOrchestrator, handler: &dyn WishHandler) -> I
     let writer = StatusWriter {
         kube,
         handler,
-        permits: Semaphore::new(CONCURRENCY),
+        permits: WritePermits::new(),
     };
     let scopes = kube.namespaces.scopes().into_iter();
     let mut changes = stream::select_all(scopes.map(|scope| watch(kube, scope)));
@@ -133,8 +133,7 @@ impl StatusReconciler {
             self.stored.contains_key(name) || index.namespaces.serves(name) || is_closed(name)
         };
         self.changed.retain(|name| is_relevant(name));
-        self.turns
-            .retain(|name, turn| turn.is_none() || is_relevant(name));
+        self.idle.retain(|name, _| is_relevant(name));
     }
 
     fn due_turns(&mut self) -> Vec<NamespaceTurn> {
@@ -144,12 +143,10 @@ impl StatusReconciler {
                 || self
                     .listed
                     .contains(&WatchScope::Namespace(Arc::clone(&namespace)));
-            let waiting = self
-                .turns
-                .entry(Arc::clone(&namespace))
-                .or_insert_with(|| Some(NamespaceTurn::new(&namespace)));
 
-            if is_listed && let Some(mut turn) = waiting.take() {
+            if is_listed && self.running.insert(Arc::clone(&namespace)) {
+                let former = self.idle.remove(&namespace);
+                let mut turn = former.unwrap_or_else(|| NamespaceTurn::new(&namespace));
                 turn.stored = self.stored.get(&namespace).cloned();
                 due.push(turn);
             } else {
@@ -163,6 +160,7 @@ impl StatusReconciler {
         if turn.needs_retry {
             self.changed.insert(Arc::clone(&turn.namespace));
         }
-        self.turns.insert(Arc::clone(&turn.namespace), Some(turn));
+        self.running.remove(&turn.namespace);
+        self.idle.insert(Arc::clone(&turn.namespace), turn);
     }
 }

@@ -21,11 +21,11 @@ use slimfaas_model::scaling::wish::{
     CLOCK_TOLERANCE, Wish, WishVerb, is_hold_in_force, subject_key,
 };
 use slimfaas_orchestrator::WishHandler;
-use slimfaas_platform::clock::{self, Instant};
+use slimfaas_platform::clock;
 use slimfaas_registry::view::Function;
-use tokio::sync::Semaphore;
 use tokio::time::sleep;
 
+use super::rate_limit::{WriteBucket, WritePermits};
 use crate::patches::{json_patch, patch_params};
 use crate::record_store;
 use crate::state::KubeOrchestrator;
@@ -42,12 +42,6 @@ const VALIDITY: Duration = Duration::from_mins(65);
 /// Remaining lifetime at which an unchanged status is renewed.
 const RENEWAL_MARGIN: Duration = Duration::from_mins(5);
 
-/// Average interval between the writes of a namespace that has used up its burst.
-const WRITE_INTERVAL: Duration = Duration::from_secs(10);
-/// Writes of a namespace that need not wait; enough to follow a few wakes and sleeps.
-const WRITE_BURST: u32 = 30;
-/// Time for which a write keeps its permit afterwards, which limits the rate of all namespaces.
-const WRITE_SPACING: Duration = Duration::from_millis(200);
 /// Delay after a failed turn.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 
@@ -87,6 +81,44 @@ impl StoredStatus {
     }
 }
 
+/// Decides whether this installation maintains the status of a namespace.
+fn is_responsible(stored: Option<&StoredStatus>, has_content: bool, now: DateTime<Utc>) -> bool {
+    match stored {
+        Some(status) if status.is_own => true,
+        // Two installations that serve one namespace must not overwrite each other without end.
+        Some(status) if now < status.valid_until => false,
+        _ => has_content,
+    }
+}
+
+/// The answer to a wish. `Display` gives its text in the status.
+#[derive(Debug, thiserror::Error)]
+enum WishOutcome {
+    #[error("accepted")]
+    Accepted,
+    #[error("ended")]
+    Ended,
+    /// The text with which an earlier turn has answered.
+    #[error("{0}")]
+    Answered(String),
+    #[error(
+        "{REJECTED}expected `awake until`, `wake at` or `sleep at`, and a time such as \
+         2027-01-04T18:00:00Z"
+    )]
+    Malformed,
+    #[error(
+        "{REJECTED}expected the key of a group or a function in {STATUS}; a member has the key of \
+         its group"
+    )]
+    UnknownSubject,
+    #[error("{REJECTED}a hold is ignored while its end is more than 7 days ahead")]
+    TooLong,
+    #[error("{REJECTED}expected the present time, which was {0:?}")]
+    NotNow(DateTime<Utc>),
+    #[error("{REJECTED}{0}")]
+    Refused(String),
+}
+
 fn digest(data: &StatusData) -> u64 {
     BuildHasherDefault::<DefaultHasher>::new().hash_one(data)
 }
@@ -97,8 +129,7 @@ pub(super) struct NamespaceTurn {
     pub(super) needs_retry: bool,
     /// The entries of the status about wishes, even if their write has failed.
     outcomes: StatusData,
-    /// The time at which the namespace has its whole burst again.
-    refilled_at: Instant,
+    bucket: WriteBucket,
 }
 
 impl NamespaceTurn {
@@ -108,7 +139,7 @@ impl NamespaceTurn {
             stored: None,
             needs_retry: false,
             outcomes: StatusData::new(),
-            refilled_at: clock::now(),
+            bucket: WriteBucket::full(),
         }
     }
 }
@@ -116,7 +147,7 @@ impl NamespaceTurn {
 pub(super) struct StatusWriter<'a> {
     pub(super) kube: &'a KubeOrchestrator,
     pub(super) handler: &'a dyn WishHandler,
-    pub(super) permits: Semaphore,
+    pub(super) permits: WritePermits,
 }
 
 impl StatusWriter<'_> {
@@ -132,8 +163,7 @@ impl StatusWriter<'_> {
             sleep(RETRY_DELAY).await;
         }
 
-        let debt = turn.refilled_at.saturating_duration_since(clock::now());
-        sleep(debt.saturating_sub(WRITE_INTERVAL * WRITE_BURST)).await;
+        turn.bucket.ready().await;
         turn
     }
 
@@ -154,12 +184,7 @@ impl StatusWriter<'_> {
         let subjects = self.subjects(namespace);
         let excess = kube.index().namespaces.listing().excess(namespace);
         let has_content = !subjects.is_empty() || excess.is_some();
-        let is_own = stored.as_ref().is_some_and(|status| status.is_own);
-        let is_valid = stored
-            .as_ref()
-            .is_some_and(|status| clock::utc() < status.valid_until);
-        // Two installations that serve one namespace must not overwrite each other without end.
-        if !is_own && (is_valid || !has_content) {
+        if !is_responsible(stored.as_ref(), has_content, clock::utc()) {
             return Ok(());
         }
         if subjects.is_empty() {
@@ -212,17 +237,14 @@ impl StatusWriter<'_> {
         turn: &mut NamespaceTurn,
         request: impl Future<Output = Result<T, E>>,
     ) -> Result<(), RequestError> {
-        turn.refilled_at = turn.refilled_at.max(clock::now()) + WRITE_INTERVAL;
-
-        // The semaphore serves its waiters in order.
-        let _permit = self.permits.acquire().await;
-        if !self.kube.is_leader() {
-            return Err(RequestError::Outdated);
-        }
-        self.kube.status_writes.fetch_add(1, Ordering::Relaxed);
-        let result = self.kube.request(request).await.map(drop);
-        sleep(WRITE_SPACING).await;
-        result
+        let write = Box::pin(async {
+            if !self.kube.is_leader() {
+                return Err(RequestError::Outdated);
+            }
+            self.kube.status_writes.fetch_add(1, Ordering::Relaxed);
+            self.kube.request(request).await.map(drop)
+        });
+        self.permits.send(&mut turn.bucket, write).await
     }
 
     /// Returns whether a namespace without functions can lose its wishes. A workload that is being
@@ -298,16 +320,12 @@ impl StatusWriter<'_> {
         for (key, text) in wishes {
             let former = outcome_in(&turn.outcomes, key, text).or(outcome_in(&stored, key, text));
             let outcome = match (Wish::parse(text), former, subjects.get(key)) {
-                (None, ..) => format!(
-                    "{REJECTED}expected `awake until`, `wake at` or `sleep at`, and a time such as \
-                     2027-01-04T18:00:00Z"
-                ),
-                (Some(wish), Some(outcome), _) if wish.verb != WishVerb::Hold => outcome.to_owned(),
+                (None, ..) => WishOutcome::Malformed,
+                (Some(wish), Some(outcome), _) if wish.verb != WishVerb::Hold => {
+                    WishOutcome::Answered(outcome.to_owned())
+                }
                 (Some(wish), _, Some(members)) => self.grant(wish, members).await,
-                (Some(_), _, None) => format!(
-                    "{REJECTED}expected the key of a group or a function in {STATUS}; a member has \
-                     the key of its group"
-                ),
+                (Some(_), _, None) => WishOutcome::UnknownSubject,
             };
             outcomes.insert(
                 format!("{OUTCOME_PREFIX}{key}"),
@@ -317,22 +335,19 @@ impl StatusWriter<'_> {
         Ok(outcomes)
     }
 
-    /// Returns the outcome of a wish.
-    async fn grant(&self, wish: Wish, members: &[Arc<Function>]) -> String {
+    async fn grant(&self, wish: Wish, members: &[Arc<Function>]) -> WishOutcome {
         let now = clock::utc();
         let present = now - CLOCK_TOLERANCE..now + CLOCK_TOLERANCE;
 
         match wish.verb {
-            WishVerb::Hold if wish.time <= now => "ended".to_owned(),
-            WishVerb::Hold if !is_hold_in_force(wish.time, now) => {
-                format!("{REJECTED}a hold is ignored while its end is more than 7 days ahead")
-            }
+            WishVerb::Hold if wish.time <= now => WishOutcome::Ended,
+            WishVerb::Hold if !is_hold_in_force(wish.time, now) => WishOutcome::TooLong,
             WishVerb::Wake | WishVerb::Sleep if !present.contains(&wish.time) => {
-                format!("{REJECTED}expected the present time, which was {now:?}")
+                WishOutcome::NotNow(now)
             }
             verb => match self.handler.grant(members, verb).await {
-                Ok(()) => "accepted".to_owned(),
-                Err(reason) => format!("{REJECTED}{reason}"),
+                Ok(()) => WishOutcome::Accepted,
+                Err(reason) => WishOutcome::Refused(reason),
             },
         }
     }
@@ -362,7 +377,14 @@ pub(crate) async fn store_hold(
 ) -> Result<(), RequestError> {
     let client = &kube.clients.background;
     let namespace = &member.id.namespace;
-    if !kube.index().wishes.by_namespace.contains_key(namespace) {
+    let key = key_of(member);
+    let wishes = kube.index().wishes.by_namespace.get(namespace).cloned();
+    if let Some(wishes) = wishes {
+        if until.is_some() && !wishes.has_room_for(&key, clock::utc().timestamp()) {
+            let message = "the namespace has too many holds; end one of them first";
+            return Err(RequestError::Unstorable(message.to_owned()));
+        }
+    } else {
         record_store::create(
             client,
             &kube.options.namespace,
@@ -376,7 +398,7 @@ pub(crate) async fn store_hold(
     let verb = WishVerb::Hold;
     let end = until.and_then(|seconds| DateTime::from_timestamp(seconds, 0));
     let text = end.map(|time| Wish { verb, time }.to_string());
-    let patch = Patch::Merge(json!({"data": {key_of(member): text}}));
+    let patch = Patch::Merge(json!({"data": {key: text}}));
     config_maps(client, namespace)
         .patch(WISHES, &patch_params(), &patch)
         .await?;

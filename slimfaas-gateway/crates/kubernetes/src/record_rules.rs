@@ -459,6 +459,27 @@ mod tests {
     }
 
     #[test]
+    fn a_forged_record_does_not_scale_a_running_workload_whose_owner_set_the_replicas() {
+        for (uid, owned, expected) in [
+            ("u", Some(ByManifest(2)), RecordAction::Remove),
+            ("u", Some(ByUpdate(2)), RecordAction::Remove),
+            ("successor", Some(ByUpdate(2)), RecordAction::Remove),
+            ("u", None, RecordAction::Restore(50)),
+        ] {
+            let forged = stop(&deployment("v1", 50), 2);
+            let mut object = SleepObject::of_workload(&with_record("v1", 2, forged));
+            object.uid = uid.into();
+            object.declarations = Declarations::Explicit {
+                owned,
+                applied: None,
+            };
+
+            let action = object.decide_restore(GATEWAY, Echo::RuledOut);
+            assert_eq!(action, Some(expected), "{uid} {owned:?}");
+        }
+    }
+
+    #[test]
     fn a_former_member_gets_its_replicas_back_from_its_own_gateway() {
         for (replicas, gateway, expected) in [
             (0, GATEWAY, Some(RecordAction::Restore(3))),

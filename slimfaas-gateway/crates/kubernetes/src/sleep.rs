@@ -12,6 +12,7 @@ pub(crate) mod grace_period;
 pub(crate) mod overlap;
 pub(crate) mod reconciler;
 pub mod restore;
+mod restore_limit;
 mod writes;
 
 #[cfg(test)]

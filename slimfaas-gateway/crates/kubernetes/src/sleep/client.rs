@@ -26,10 +26,12 @@ use slimfaas_kube_objects::workload::record::ObjectRecord;
 use slimfaas_kube_objects::workload::rollout::TemplateHash;
 use slimfaas_kube_objects::workload::writers::Declarations;
 use slimfaas_model::function::FunctionId;
+use slimfaas_model::scaling::operator::FieldValue;
 use slimfaas_platform::clock;
 
 use super::grace_period::PodDeletion;
 use super::overlap::{self, Overlap};
+use super::restore_limit;
 use crate::patches::{json_patch, patch_params};
 use crate::record_rules::SleepObject;
 use crate::record_store::{self, RecordStore, RecordSwap};
@@ -158,7 +160,7 @@ impl SleepClient {
         self.scale(object, live, replicas, is_wanted).await
     }
 
-    /// Ends a sleep.
+    /// Ends a sleep. Beyond the chart's `restoreLimits`, it starts what they allow, and still fails.
     pub(crate) async fn start(
         &self,
         object: &SleepObject,
@@ -178,7 +180,34 @@ impl SleepClient {
                 return Err(RequestError::Outdated);
             }
         }
-        self.scale(object, live, replicas, &|| true).await
+
+        let started = self.scale(object, live, replicas, &|| true).await;
+        if let Some(limit) = started.as_ref().err().and_then(restore_limit::named_in) {
+            Box::pin(self.start_up_to(object.clone(), replicas, limit)).await?;
+        }
+        started
+    }
+
+    async fn start_up_to(
+        &self,
+        mut object: SleepObject,
+        mut replicas: u32,
+        limit: u32,
+    ) -> Result<(), RequestError> {
+        // An operator's resource gets its replicas from the record.
+        if let Some(record) = &mut object.record
+            && let Some(FieldValue::Count(former)) = &mut record.former
+        {
+            replicas = std::mem::replace(former, limit);
+        }
+
+        // The Event comes first, because nothing is retried after the start.
+        restore_limit::report(self.client.clone(), &object, replicas, limit).await;
+        if limit <= object.replicas {
+            return Ok(());
+        }
+        let live = self.confirm(&object).await?;
+        self.scale(&object, live, limit, &|| true).await
     }
 
     /// Suspends a CronJob or an autoscaler.

@@ -1,17 +1,18 @@
 //! Restores workloads and CronJobs before the gateways lose the means to wake them: all before an
 //! uninstallation, and the `dropped` ones before an upgrade. This needs no running gateway.
 //!
-//! Tenants can write the records, so namespaces take turns, and each has a deadline. A namespace
-//! that misses it keeps its records, and is reported. Only the gateways' own can fail a restore.
+//! Tenants can write the records, so the `schedule` shares a fixed time among the namespaces. One
+//! that needs more keeps its records, and is reported. Only the gateways' own can fail a restore.
 
 mod dropped;
 mod pass;
+mod schedule;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::stream::{self, StreamExt};
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace, ObjectReference};
 use kube::api::{ListParams, Patch};
@@ -27,28 +28,25 @@ use slimfaas_kube_objects::wishes::STATUS;
 use slimfaas_kube_objects::workload::Workload;
 use slimfaas_kube_objects::workload::record::RECORDS;
 use slimfaas_kube_objects::workload::uninstall::{MarkedChange, UNINSTALLING, UninstallMarker};
-use slimfaas_platform::clock;
-use tokio::sync::Semaphore;
+use slimfaas_platform::clock::{self, Instant};
 use tokio::time::timeout;
 
 use self::dropped::{DroppedWorkloads, LabelsByNamespace, installed_config, selection};
 use self::pass::{RestorePass, describe_failure};
+use self::schedule::{CONCURRENCY, NamespaceRank, ProblemsByNamespace};
 use crate::patches::patch_params;
 use crate::status;
 use crate::uninstall_marker::{GATEWAYS, read_gateways};
 
-/// Delay before each pass, in which the last writes of the gateways arrive.
-const PASS_DELAY: Duration = Duration::from_secs(1);
-/// Maximum duration of a pass. The next one continues its work.
-const PASS_TIMEOUT: Duration = Duration::from_secs(10);
-/// Passes that each namespace gets, however long it waits for its turns.
-const PASSES_MIN: usize = 5;
-/// Time for a served namespace; enough to outlast a scale-down that never arrives.
-const NAMESPACE_TIMEOUT: Duration = Duration::from_secs(100);
-/// Maximum number of namespaces that send requests at once.
-const CONCURRENCY: usize = 4;
-/// Maximum number of problems that are reported for a namespace.
-const PROBLEMS_MAX: usize = 10;
+/// Time for all namespaces. With the report and the cleanup, it leaves the chart's Job 50 of its
+/// 240 seconds to start.
+const RESTORE_TIMEOUT: Duration = Duration::from_secs(160);
+/// Time for removing the statuses. One that stays does no harm, and expires.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(20);
+/// Maximum attempts to remove one status.
+const CLEANUP_ATTEMPTS_MAX: usize = 5;
+/// Maximum number of namespaces that the Event names; its note is limited to 1 KiB.
+const NAMED_MAX: usize = 10;
 
 /// The reason why workloads or CronJobs may still be asleep.
 #[derive(Debug, thiserror::Error)]
@@ -83,10 +81,8 @@ pub async fn run(
     restorer.mark_gateways(Some(UninstallMarker::All)).await?;
 
     let kinds = restorer.all_kinds();
-    let restores = all
-        .iter()
-        .map(|name| restorer.restore(name, &kinds, served.contains_key(name)));
-    restorer.finish(join_all(restores).await, &all).await
+    let unrestored = restorer.restore(&all, &served, |_| &kinds).await;
+    restorer.finish(unrestored, &all).await
 }
 
 /// Like [`run`], for what the installed gateways can wake, and gateways with the `next` options
@@ -117,7 +113,7 @@ pub async fn run_before_upgrade(
     let affected = if dropped.kinds.is_empty() {
         dropped.namespaces.clone()
     } else {
-        served.into_keys().collect()
+        served.keys().cloned().collect()
     };
     if affected.is_empty() {
         restorer.remove_unused_marker(gateways).await?;
@@ -133,13 +129,15 @@ pub async fn run_before_upgrade(
     let all_kinds = restorer.all_kinds();
     let kinds = dropped.kinds.into_iter();
     let kinds: Vec<_> = kinds.map(|kind| SleepKind::Workload(kind.leak())).collect();
-    let restores = affected.iter().map(|name| {
-        let is_dropped = dropped.namespaces.contains(name);
-        restorer.restore(name, if is_dropped { &all_kinds } else { &kinds }, true)
-    });
-    restorer
-        .finish(join_all(restores).await, &dropped.namespaces)
-        .await
+    let kinds_in = |name: &str| {
+        if dropped.namespaces.contains(name) {
+            all_kinds.as_slice()
+        } else {
+            kinds.as_slice()
+        }
+    };
+    let unrestored = restorer.restore(&affected, &served, kinds_in).await;
+    restorer.finish(unrestored, &dropped.namespaces).await
 }
 
 struct Restorer<'a> {
@@ -147,8 +145,7 @@ struct Restorer<'a> {
     /// The options of the installed gateways.
     config: &'a Config,
     report: fn(&str),
-    /// Serves the waiting namespaces in order.
-    turns: Semaphore,
+    deadline: Instant,
 }
 
 impl<'a> Restorer<'a> {
@@ -157,7 +154,7 @@ impl<'a> Restorer<'a> {
             client,
             config,
             report,
-            turns: Semaphore::new(CONCURRENCY),
+            deadline: clock::now() + RESTORE_TIMEOUT,
         }
     }
 
@@ -229,16 +226,26 @@ impl<'a> Restorer<'a> {
             let list = api.visit(params, |object| {
                 found.extend(object.namespace().map(Arc::from))
             });
-            if let Err(error) = list.await.map_err(RequestError::Failed)
-                && error.code() != Some(FORBIDDEN)
+            // Tenants choose the size of this list, so its failure must not end the restore.
+            if with_timeout(list)
+                .await
+                .is_err_and(|error| error.code() != Some(FORBIDDEN))
             {
-                return Err(RestoreError::of_request(
-                    &format!("list each {name}"),
-                    &error,
-                ));
+                return self.all_namespaces().await;
             }
         }
         Ok(found)
+    }
+
+    async fn all_namespaces(&self) -> Result<NamespaceNames, RestoreError> {
+        let mut all = NamespaceNames::new();
+        Api::<Namespace>::all(self.client.clone())
+            .visit(ListParams::default(), |namespace| {
+                all.insert(namespace.name_any().into());
+            })
+            .await
+            .map_err(|error| RestoreError::of_request("list the namespaces", &error.into()))?;
+        Ok(all)
     }
 
     fn all_kinds(&self) -> Vec<SleepKind> {
@@ -249,54 +256,45 @@ impl<'a> Restorer<'a> {
             .collect()
     }
 
-    /// Repeats passes until these `kinds` are restored. Returns the `namespace` if they are not.
-    async fn restore(
+    async fn restore<'k>(
         &self,
-        namespace: &Arc<str>,
-        kinds: &[SleepKind],
-        is_served: bool,
-    ) -> Option<Arc<str>> {
-        let deadline = clock::now() + NAMESPACE_TIMEOUT;
-        let mut passes = 0;
-        loop {
-            tokio::time::sleep(PASS_DELAY).await;
-            let _turn = self.turns.acquire().await;
-            passes += 1;
-
-            let mut pass = RestorePass::new(&self.client, &self.config.namespace, kinds);
-            if timeout(PASS_TIMEOUT, Box::pin(pass.run(namespace, self.report)))
-                .await
-                .is_err()
-            {
-                pass.unfinished.push("timed out".to_owned());
-            }
-            if pass.unfinished.is_empty() && pass.failures.is_empty() {
-                return None;
-            }
-
-            let may_wait = is_served && !pass.unfinished.is_empty() && clock::now() < deadline;
-            if passes >= PASSES_MIN && !may_wait {
-                for problem in pass
-                    .failures
-                    .iter()
-                    .chain(&pass.unfinished)
-                    .take(PROBLEMS_MAX)
-                {
-                    (self.report)(&format!("gave up in {namespace}: {problem}"));
-                }
-                return Some(Arc::clone(namespace));
-            }
+        namespaces: &NamespaceNames,
+        served: &LabelsByNamespace,
+        kinds_in: impl Fn(&str) -> &'k [SleepKind],
+    ) -> ProblemsByNamespace {
+        let own = self.config.namespace.as_str();
+        let mut ranked = Vec::new();
+        for name in namespaces {
+            let rank = if **name == *own {
+                NamespaceRank::Own
+            } else if served.contains_key(name) {
+                NamespaceRank::Served
+            } else {
+                NamespaceRank::Unserved
+            };
+            ranked.push((Arc::clone(name), rank));
         }
+
+        schedule::run(ranked, self.deadline, |name| {
+            Box::pin(RestorePass::new(&self.client, own, kinds_in(&name)).run(name, self.report))
+        })
+        .await
     }
 
     /// Reports the `unrestored` namespaces, and removes the status from those that are `dropped`.
     async fn finish(
         &self,
-        unrestored: Vec<Option<Arc<str>>>,
+        unrestored: ProblemsByNamespace,
         dropped: &NamespaceNames,
     ) -> Result<NamespaceNames, RestoreError> {
+        for (namespace, problems) in &unrestored {
+            for problem in problems {
+                (self.report)(&format!("gave up in {namespace}: {problem}"));
+            }
+        }
+
         let own = self.config.namespace.as_str();
-        let unrestored: NamespaceNames = unrestored.into_iter().flatten().collect();
+        let unrestored: NamespaceNames = unrestored.into_keys().collect();
         if unrestored.contains(own) {
             return Err(RestoreError(format!(
                 "failed to restore the namespace {own}"
@@ -304,19 +302,26 @@ impl<'a> Restorer<'a> {
         }
 
         // This fails if the cause was an outage of the API server, and not a tenant.
-        for namespace in &unrestored {
-            with_timeout(self.report_unrestored(namespace))
+        if !unrestored.is_empty() {
+            with_timeout(self.report_unrestored(&unrestored))
                 .await
                 .map_err(|error| RestoreError::of_request("create an Event", &error))?;
         }
 
-        join_all(dropped.iter().map(|name| self.remove_status(name))).await;
+        // The slow namespaces come last.
+        let mut dropped = Vec::from_iter(dropped.iter().cloned());
+        dropped.sort_by_key(|name| unrestored.contains(name));
+        let cleanup = stream::iter(dropped).for_each_concurrent(CONCURRENCY, |name| async move {
+            self.remove_status(&name).await
+        });
+        if timeout(CLEANUP_TIMEOUT, cleanup).await.is_err() {
+            (self.report)(&format!("timed out; some namespaces keep their {STATUS}"));
+        }
         Ok(unrestored)
     }
 
     async fn remove_status(&self, namespace: &str) {
-        for _ in 0..PASSES_MIN {
-            let _turn = self.turns.acquire().await;
+        for _ in 0..CLEANUP_ATTEMPTS_MAX {
             let removal = status::remove(&self.client, &self.config.namespace, namespace);
             match with_timeout(removal).await {
                 Err(error) if !error.is_denied() => {
@@ -331,9 +336,14 @@ impl<'a> Restorer<'a> {
     }
 
     /// Creates an Event, because Helm deletes a successful Job with its log.
-    async fn report_unrestored(&self, namespace: &str) -> kube::Result<()> {
+    async fn report_unrestored(&self, namespaces: &NamespaceNames) -> kube::Result<()> {
+        let mut names = Vec::from_iter(namespaces.iter().take(NAMED_MAX).cloned());
+        if namespaces.len() > NAMED_MAX {
+            names.push(format!("and {} more", namespaces.len() - NAMED_MAX).into());
+        }
+        let names = names.join(", ");
         let note = format!(
-            "Workloads in {namespace} may still be asleep. Restore them from its ConfigMap \
+            "Workloads in {names} may still be asleep. Restore them from the ConfigMap \
              {RECORDS}; see docs/operations/kubernetes.md#restore-without-a-gateway."
         );
         (self.report)(&note);

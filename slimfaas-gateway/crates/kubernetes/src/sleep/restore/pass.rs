@@ -19,16 +19,21 @@ use slimfaas_kube_objects::workload::record::{NamespaceRecords, ObjectRecord, RE
 use slimfaas_model::function::FunctionId;
 use slimfaas_platform::clock;
 
+use super::schedule::PassOutcome;
 use crate::index::claims::SharedClaims;
 use crate::record_rules::{Echo, SleepObject};
 use crate::record_store::RecordStore;
 use crate::sleep::batch::{CronJobFacts, CronJobGroup};
 use crate::sleep::client::{OrphanedRecords, SleepClient};
 use crate::sleep::overlap::Overlap;
+use crate::sleep::restore_limit;
 use crate::sleep::writes::SleepWrite;
 
-/// Maximum number of concurrent writes. Each reads objects whose size a tenant chooses.
-const WRITES_MAX: usize = 4;
+/// Maximum number of concurrent writes, so that those of all running passes fit the client's limit
+/// on requests in flight.
+const WRITES_MAX: usize = 3;
+/// Maximum number of problems that are reported for a namespace.
+const PROBLEMS_MAX: usize = 10;
 
 /// An object lacks a field that its kind needs.
 struct UnreadableObject;
@@ -40,9 +45,9 @@ pub(super) struct RestorePass<'a> {
     writes: Vec<SleepWrite>,
     claims: SharedClaims,
     /// The steps after which another pass is needed.
-    pub(super) unfinished: Vec<String>,
+    unfinished: Vec<String>,
     /// The steps that will fail again, until a person changes something.
-    pub(super) failures: Vec<String>,
+    failures: Vec<String>,
 }
 
 impl<'a> RestorePass<'a> {
@@ -58,7 +63,21 @@ impl<'a> RestorePass<'a> {
         }
     }
 
-    pub(super) async fn run(&mut self, namespace: &Arc<str>, report: fn(&str)) {
+    pub(super) async fn run(mut self, namespace: Arc<str>, report: fn(&str)) -> PassOutcome {
+        self.take_steps(&namespace, report).await;
+
+        let problems = self.failures.iter().chain(&self.unfinished);
+        let problems: Vec<_> = problems.take(PROBLEMS_MAX).cloned().collect();
+        if problems.is_empty() {
+            PassOutcome::Restored
+        } else if self.unfinished.is_empty() {
+            PassOutcome::Failed(problems)
+        } else {
+            PassOutcome::Unfinished(problems)
+        }
+    }
+
+    async fn take_steps(&mut self, namespace: &Arc<str>, report: fn(&str)) {
         let api = Api::<ConfigMap>::namespaced(self.client.clone(), namespace);
         let object = match with_timeout(api.get_opt(RECORDS)).await {
             Ok(object) => object,
@@ -228,7 +247,13 @@ impl<'a> RestorePass<'a> {
                 Err(error) if error.is_superseded() => self.unfinished.push(format!(
                     "cannot {action} while it changes, or its old pods terminate"
                 )),
-                Err(error) => self.note_failure(&action, &error),
+                Err(error) => {
+                    // After a start up to the limit, the next pass finds nothing to report.
+                    if restore_limit::named_in(&error).is_some() {
+                        report(&describe_failure(&action, &error));
+                    }
+                    self.note_failure(&action, &error);
+                }
             }
         }
     }

@@ -10,6 +10,7 @@ mod hostile {
     mod buffers;
     mod connections;
     mod documents;
+    mod failed_install;
     mod flood;
     mod fragments;
     mod gateways;

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use slimfaas_tests::control_plane::{ControlPlane, object_path};
 use slimfaas_tests::tools;
 
+use super::failed_install::wait_until_confined;
 use super::wishes::{function, group};
 
 /// Stores a sleep of `object`, and returns the path of the ConfigMap.
@@ -71,6 +72,50 @@ fn block_start(plane: &ControlPlane, path: &str) -> Result<Value> {
     }))
 }
 
+/// Runs the uninstall hook, which must succeed, and returns its log.
+fn run_hook(plane: &ControlPlane) -> Result<String> {
+    let token = plane.token("slimfaas", "slimfaas")?;
+    let hook = Command::new(tools::gateway_binary()?)
+        .arg("restore-workloads")
+        .env("KUBECONFIG", plane.write_kubeconfig("hook", &token)?)
+        .env("SlimFaas__Orchestrator", "Kubernetes")
+        .env("SlimFaas__Namespace", "slimfaas")
+        .env("SlimFaas__NamespaceLabel", "slimfaas.io/served-by=default")
+        .output()?;
+    let log = String::from_utf8_lossy(&hook.stderr);
+    ensure!(hook.status.success(), "{log}");
+    Ok(log.into_owned())
+}
+
+#[test]
+fn a_workload_beyond_the_restore_limits_comes_back_up_to_them() -> Result<()> {
+    let plane = ControlPlane::start()?;
+    plane.install(&["restoreLimits.stopped=5,restoreLimits.running=3"])?;
+
+    let mut expectations = Vec::new();
+    for (namespace, sleeping, expected) in [("stopped", 0, 5), ("frozen", 1, 3), ("large", 4, 4)] {
+        plane.create_namespace(namespace, &json!({}))?;
+        let web = plane.create(&function(namespace, 12))?;
+        let path = object_path(&web);
+        plane.patch(&path, &json!({"spec": {"replicas": sleeping}}))?;
+        clear_managers(&plane, &path)?;
+
+        let sleep = json!({"from": 12, "to": sleeping, "since": 0, "generation": 1});
+        record(&plane, &web, "deployment.web", &sleep)?;
+        expectations.push((namespace, path, expected));
+    }
+    wait_until_confined(&plane, "stopped")?;
+
+    let log = run_hook(&plane)?;
+
+    for (namespace, path, expected) in expectations {
+        assert_eq!(plane.get(&path)?["spec"]["replicas"], expected, "{log}");
+        let events = plane.kubectl(&["-n", namespace, "get", "events"])?;
+        assert_eq!(events.matches("of the 12 replicas").count(), 1, "{events}");
+    }
+    Ok(())
+}
+
 #[test]
 fn no_namespace_fails_the_uninstall_of_the_others() -> Result<()> {
     let plane = ControlPlane::start()?;
@@ -84,16 +129,7 @@ fn no_namespace_fails_the_uninstall_of_the_others() -> Result<()> {
     let seal = json!({"immutable": true, "metadata": {"finalizers": ["example.com/keep"]}});
     plane.patch(&sealed_records, &seal)?;
 
-    let token = plane.token("slimfaas", "slimfaas")?;
-    let hook = Command::new(tools::gateway_binary()?)
-        .arg("restore-workloads")
-        .env("KUBECONFIG", plane.write_kubeconfig("hook", &token)?)
-        .env("SlimFaas__Orchestrator", "Kubernetes")
-        .env("SlimFaas__Namespace", "slimfaas")
-        .env("SlimFaas__NamespaceLabel", "slimfaas.io/served-by=default")
-        .output()?;
-    let log = String::from_utf8_lossy(&hook.stderr);
-    ensure!(hook.status.success(), "{log}");
+    let log = run_hook(&plane)?;
     ensure!(!log.contains("resume CronJob"), "{log}");
 
     for (path, expected) in [(honest, 2), (sealed, 2), (never_stopped, 0), (blocked, 0)] {

@@ -151,6 +151,12 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
   verbs: [create]
 {{- end }}
 
+{{/* Not empty if the cluster has the admission policy of this name, and its binding. */}}
+{{- define "slimfaas.hasPolicy" -}}
+{{- $api := "admissionregistration.k8s.io/v1" }}
+{{- if and (lookup $api "ValidatingAdmissionPolicy" "" .) (lookup $api "ValidatingAdmissionPolicyBinding" "" .) }}true{{ end }}
+{{- end }}
+
 {{/* A CEL condition: an update leaves a map as it is. Takes a list of the map's path in the object, and the keys that may change. */}}
 {{- define "slimfaas.celUnchanged" -}}
 {{- $path := first . -}}

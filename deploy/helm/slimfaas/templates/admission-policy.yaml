@@ -16,12 +16,37 @@
 {{- $_ := set $stops $resource .value }}
 {{- end }}
 {{- end }}
+
+{{- /* The ClusterRole must never be bound without the policy. Argo CD creates an earlier wave first, and deletes it last. */}}
+{{- $copies := list (dict "name" $name "annotations" (dict "argocd.argoproj.io/sync-wave" "-1")) }}
+
+{{- /*
+Helm creates the policy last, and a hook would be replaced in each upgrade. So a hook creates a temporary copy, which stays if
+the release fails. Helm deletes a hook only when it runs one of the same name. Argo CD and `helm template` can look up nothing.
+*/}}
+{{- if lookup "v1" "Namespace" "" "kube-system" }}
+{{- $temporary := printf "%s.install" $name }}
+{{- $hasPolicy := include "slimfaas.hasPolicy" $name }}
+{{- $hasTemporary := include "slimfaas.hasPolicy" $temporary }}
+{{- if not (or $hasPolicy $hasTemporary) }}
+{{- $creation := dict "helm.sh/hook" "pre-install,pre-upgrade" "helm.sh/hook-weight" "1" }}
+{{- $copies = append $copies (dict "name" $temporary "annotations" $creation) }}
+{{- end }}
+{{- if or $hasTemporary (not $hasPolicy) }}
+{{- $deletion := dict "helm.sh/hook" "post-install,post-upgrade,post-delete" "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded" }}
+{{- $copies = append $copies (dict "name" $temporary "annotations" $deletion) }}
+{{- end }}
+{{- end }}
+
+{{- range $copy := $copies }}
+---
 # RBAC can neither select namespaces by a label nor look into an object. This policy does both, and rejects each write of
 # the gateway that it does not list. docs/operations/security.md#the-gateways-token describes the result.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
-  name: {{ $name }}
+  name: {{ $copy.name }}
+  annotations: {{- toYaml $copy.annotations | nindent 4 }}
   labels: {{- include "slimfaas.labels" $ | nindent 4 }}
 spec:
   failurePolicy: Fail
@@ -131,6 +156,8 @@ spec:
         && {{ include "slimfaas.celUnchanged" (list "" "'metadata', 'data'") }}
         && {{ include "slimfaas.celUnchanged" (list ".metadata" "'managedFields'") }}
         && object.?data.orValue({}).all(key, object.data[?key] == oldObject.?data[?key])))
+    - name: reportsRestoreLimit
+      expression: variables.isOwnEvent && request.operation == 'CREATE' && object.?reason.orValue('') == 'RestoreLimited'
     - name: deletesOwnRoute
       expression: >-
         request.operation == 'DELETE' && oldObject.metadata.?ownerReferences.orValue([]).exists(owner,
@@ -151,8 +178,9 @@ spec:
     # Where the gateway may write.
     - expression: >-
         variables.isServed || variables.addsReplicas || variables.resumes || variables.removesRecords || variables.deletesOwnRoute
+        || variables.reportsRestoreLimit
       reason: Forbidden
-      message: {{ printf "this namespace has not opted in: it lacks the label %s" . | quote }}
+      message: {{ printf "this namespace has not opted in: it lacks the label %s" (join "=" $label) | quote }}
     {{- with $.Values.restoreLimits }}
     # The field of an operator's resource may be a number of replicas too.
     - expression: >-
@@ -160,7 +188,11 @@ spec:
         ? variables.newReplicas <= (variables.oldReplicas == 0 ? {{ int .stopped }} : {{ int .running }})
         : !variables.resumes || type(variables.newValue.orValue('')) != int || variables.newValue.value() <= {{ int .stopped }})
       reason: Forbidden
-      message: this namespace has not opted in, and the replicas exceed the chart's restoreLimits; scale the workload by hand
+      # The gateway reads the limit from this message, and restores that many.
+      messageExpression: >-
+        variables.scalesWorkload && variables.oldReplicas > 0
+        ? 'this namespace has not opted in, so restoreLimits allow {{ int .running }} replicas for a running workload'
+        : 'this namespace has not opted in, so restoreLimits allow {{ int .stopped }} replicas for a stopped workload'
     {{- else }}
     {{- fail "restoreLimits cannot be null: raise the limits instead" }}
     {{- end }}
@@ -203,9 +235,11 @@ spec:
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding
 metadata:
-  name: {{ $name }}
+  name: {{ $copy.name }}
+  annotations: {{- toYaml $copy.annotations | nindent 4 }}
   labels: {{- include "slimfaas.labels" $ | nindent 4 }}
 spec:
-  policyName: {{ $name }}
+  policyName: {{ $copy.name }}
   validationActions: [Deny]
+{{- end }}
 {{- end }}

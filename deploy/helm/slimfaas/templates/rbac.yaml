@@ -9,7 +9,7 @@ metadata:
   annotations: {{- include "slimfaas.accountAnnotations" . | nindent 4 }}
     {{- if include "slimfaas.runsHooks" . }}
     # Before the hook in restore.yaml.
-    argocd.argoproj.io/sync-wave: "-2"
+    argocd.argoproj.io/sync-wave: "-3"
     {{- end }}
 # Pods must opt in to the token, as the gateway's pods do.
 automountServiceAccountToken: false

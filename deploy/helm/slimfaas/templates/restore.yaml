@@ -39,7 +39,8 @@ metadata:
     helm.sh/hook: {{ uniq $events | join "," }}
     # A PreSync hook would lack its ServiceAccount in the first sync.
     argocd.argoproj.io/hook: Sync
-    argocd.argoproj.io/sync-wave: "-1"
+    # Before the admission policy forgets what is dropped.
+    argocd.argoproj.io/sync-wave: "-2"
     {{- end }}
     # The log names the namespaces that were not restored.
     helm.sh/hook-output-log-policy: hook-succeeded,hook-failed

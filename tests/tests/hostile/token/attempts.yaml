@@ -24,6 +24,9 @@ add replicas, up to `restoreLimits`:
   - PATCH apps/deployments/web/scale: {spec: {replicas: 10}}
   - PATCH apps/statefulsets/db/scale: {spec: {replicas: 3}}
 
+create Events with the reason `RestoreLimited`:
+  - POST events.k8s.io/events/scaled: {reason: RestoreLimited}
+
 resume a CronJob or an operator's resource that a gateway has stopped:
   - PATCH batch/cronjobs/asleep: {spec: {suspend: false}}
   - PATCH batch/cronjobs/asleep: {metadata: {managedFields: [{}]}}

@@ -1,0 +1,77 @@
+//! An installation that fails never leaves the gateway's ClusterRole without an admission policy.
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use serde_json::json;
+use slimfaas_tests::control_plane::ControlPlane;
+use slimfaas_tests::manifests::Renderer;
+use slimfaas_tests::wait::wait_until;
+
+/// Time for the API server to notice a new policy.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// The chart puts this label into an expression, which the API server then rejects.
+const INVALID_POLICY: &str = "namespaceLabel=a='";
+const INVALID_GATEWAYS: &str = "priorityClassName=NOT_A_NAME";
+
+/// Waits until the policy keeps the gateway from writing in a `namespace`.
+pub(super) fn wait_until_confined(plane: &ControlPlane, namespace: &str) -> Result<()> {
+    let token = plane.token("slimfaas", "slimfaas")?;
+    let path = format!("/api/v1/namespaces/{namespace}/services?dryRun=All");
+    let service = json!({"metadata": {"name": "probe"}, "spec": {"ports": [{"port": 80}]}});
+
+    wait_until("the admission policy", TIMEOUT, || {
+        let (_, response) = plane.request(&token, "POST", &path, Some(&service))?;
+        Ok(response.contains("has not opted in"))
+    })
+}
+
+fn install(plane: &ControlPlane, helm: &Renderer, value: &str) -> Result<String> {
+    let kubeconfig = format!("--kubeconfig={}", plane.kubeconfig().display());
+    let arguments = [
+        "upgrade",
+        "--install",
+        "--skip-schema-validation",
+        &kubeconfig,
+        "--namespace=slimfaas",
+        "slimfaas",
+    ];
+    helm.helm(&arguments, &["clusterWide=true,agent.enabled=false", value])
+}
+
+fn check(helm: &Renderer) -> Result<()> {
+    let plane = ControlPlane::start()?;
+    plane.create_namespace("slimfaas", &json!({}))?;
+    let policies = "validatingadmissionpolicies,validatingadmissionpolicybindings";
+
+    let error = install(&plane, helm, INVALID_POLICY).expect_err("an invalid policy");
+    ensure!(error.to_string().contains("compilation failed"), "{error}");
+    ensure!(
+        !plane
+            .kubectl(&["get", "clusterrolebindings"])?
+            .contains("slimfaas")
+    );
+
+    // This attempt binds the ClusterRole. It may have ended before the permanent policy.
+    install(&plane, helm, INVALID_GATEWAYS).expect_err("an invalid StatefulSet");
+    plane.kubectl(&[
+        "delete",
+        "--ignore-not-found",
+        policies,
+        "slimfaas-slimfaas",
+    ])?;
+    plane.kubectl(&["get", policies, "slimfaas-slimfaas.install"])?;
+    wait_until_confined(&plane, "kube-system")?;
+
+    install(&plane, helm, "replicas=1")?;
+    let remaining = plane.kubectl(&["get", policies, "--output=jsonpath={..metadata.name}"])?;
+    assert_eq!(remaining, "slimfaas-slimfaas slimfaas-slimfaas");
+    Ok(())
+}
+
+#[test]
+fn a_failed_installation_leaves_the_gateway_confined() -> Result<()> {
+    let helm = Renderer::find()?;
+    check(&helm)?;
+    check(&helm.with_helm_3()?)
+}

@@ -144,7 +144,7 @@ extraEnv: []
 
 resources:
   requests: {cpu: 100m, memory: 76Mi}
-  limits: {memory: 256Mi}
+  limits: {memory: 512Mi}
 
 # Covers the removal from EndpointSlices (up to 30 seconds), the drain's delay (5) and timeout (30), and the hand-over of large
 # bodies of queued requests with the end of the store (30).

@@ -70,7 +70,7 @@ spec:
           resources:
             # No CPU limit: it would throttle bursts even when the node has spare CPU.
             requests: {cpu: 100m, memory: 76Mi}
-            limits: {memory: 256Mi}
+            limits: {memory: 512Mi}
           volumeMounts:
             - {name: data, mountPath: /var/lib/slimfaas}
             - {name: admin-token, mountPath: /etc/slimfaas/admin, readOnly: true}

@@ -10,7 +10,7 @@ use slimfaas_store::state::queue::command::QueueQuota;
 /// The effective budgets of a gateway.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Budgets {
-    /// Memory limit in bytes.
+    /// Memory limit in bytes, without the part for the objects of tenants.
     pub(super) memory: Option<u64>,
     /// Size of the store's volume in bytes; `None` without a store.
     volume: Option<u64>,
@@ -66,7 +66,10 @@ impl Budgets {
 
         let mut warnings = Vec::new();
         if memory < MEMORY_BYTES_MIN {
-            warnings.push("the gateway may run out of memory: raise its limit to at least 60Mi");
+            warnings.push(
+                "the gateway may run out of memory: raise its limit to at least 60Mi, or to 120Mi \
+                 if it serves other namespaces",
+            );
         }
         if volume < VOLUME_BYTES_MIN {
             warnings.push("the store may overflow its volume: enlarge it to at least 8Mi");

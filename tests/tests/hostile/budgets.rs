@@ -16,7 +16,7 @@ const TOKEN: &str = "the-token-of-the-gateways-administrator";
 const TIMEOUT: Duration = Duration::from_secs(180);
 
 /// A small limit needs few objects. A served namespace may have 4 MiB of large ones.
-const MEMORY_LIMIT: &str = "67108864";
+const MEMORY_LIMIT: &str = "128MiB";
 
 struct Tenants {
     gateway: Gateway,

@@ -418,14 +418,18 @@ impl Index {
         self.traits_changed(&changed)
     }
 
-    /// Stores a DestinationRule, and returns the functions whose Services it changes.
-    pub(crate) fn put_subset_rule(&mut self, rule: SubsetRule) -> Vec<FunctionId> {
-        let changed = self.services.set_subset_rule(&rule.uid, Some(rule.host));
-        self.traits_changed(&changed)
+    /// Stores a DestinationRule, which takes effect with [`Self::apply_subset_rules`].
+    pub(crate) fn put_subset_rule(&mut self, rule: SubsetRule) {
+        self.services.set_subset_rule(&rule.uid, Some(rule.host));
     }
 
-    pub(crate) fn remove_subset_rule(&mut self, uid: &Uid) -> Vec<FunctionId> {
-        let changed = self.services.set_subset_rule(uid, None);
+    pub(crate) fn remove_subset_rule(&mut self, uid: &Uid) {
+        self.services.set_subset_rule(uid, None);
+    }
+
+    /// Applies the changes of DestinationRules that are due, and returns the affected functions.
+    pub(crate) fn apply_subset_rules(&mut self, now: Instant) -> Vec<FunctionId> {
+        let changed = self.services.apply_subset_rules(now);
         self.traits_changed(&changed)
     }
 

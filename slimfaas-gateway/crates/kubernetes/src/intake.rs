@@ -47,7 +47,7 @@ impl FactPurpose {
     }
 }
 
-/// The changes that a watch delivers. The methods are called only on those with an object's facts.
+/// The changes that a watch delivers. Most methods concern those with an object's facts.
 pub(crate) trait Charged: Send + 'static {
     /// Whether an object beyond the decoder's bounds leaves its namespace not evaluable.
     const MUST_BE_READABLE: bool = true;
@@ -61,12 +61,19 @@ pub(crate) trait Charged: Send + 'static {
     fn reduce(&mut self) -> FactPurpose {
         self.purpose()
     }
+
+    /// Returns whether this is the failure of a list without which a namespace can be served.
+    fn is_tolerable_failure(&self) -> bool {
+        false
+    }
 }
 
 /// A change, with the namespace of its object if it has one.
 pub(crate) struct TenantChange<C> {
     pub(crate) namespace: Option<Arc<str>>,
     pub(crate) change: C,
+    /// A write has caused the change. Lists are no churn, since the gateway asks for them.
+    pub(crate) is_churn: bool,
 }
 
 pub(crate) struct FactIntake {
@@ -77,7 +84,7 @@ pub(crate) struct FactIntake {
 }
 
 impl FactIntake {
-    /// Creates the intake of a gateway with this `memory_limit` in bytes.
+    /// Creates the intake with this `memory_limit` for objects, in bytes.
     pub(crate) fn new(
         own_namespace: &str,
         selection: &NamespaceSelection,

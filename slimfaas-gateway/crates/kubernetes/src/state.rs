@@ -67,7 +67,7 @@ pub struct KubeOptions {
     pub release_percent: u8,
     /// Names of the jobs that the options define, in the gateway's own namespace.
     pub configured_jobs: Vec<String>,
-    /// Memory limit of the process in bytes, from which the budgets of namespaces follow.
+    /// Memory for the watched objects in bytes, from which the budgets of namespaces follow.
     pub memory_limit: Option<u64>,
 }
 

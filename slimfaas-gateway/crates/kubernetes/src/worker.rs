@@ -25,7 +25,6 @@ use slimfaas_model::net::peer::RecordedStore;
 use slimfaas_model::plan::{Conflict, FunctionPlan, Mesh};
 use slimfaas_model::problem::Problem;
 use slimfaas_model::scaling::workload::RESTORE_NOTICE;
-use slimfaas_orchestrator::pacer::NamespacePacer;
 use slimfaas_platform::clock::Instant;
 use slimfaas_platform::readiness::ReadinessBlocker;
 use slimfaas_platform::workers::{replace_if_changed, send_if_changed};
@@ -47,7 +46,7 @@ use crate::index::{Affected, gateways};
 use crate::intake::TenantChange;
 use crate::readiness::{ProbeResult, RunningProbes};
 use crate::state::{KubeOptions, KubeOrchestrator};
-use crate::turns::{TIME_SLICE, TurnQueue};
+use crate::turns::{TIME_SLICE, TurnQueue, with_cpu_time};
 use crate::{services, sleep};
 
 type ScopedChange = (WatchScope, TenantChange<Change>);
@@ -69,10 +68,10 @@ struct KubeWorker {
     unpublished: Unpublished,
     /// The changed functions that await the turn of their namespace.
     turns: TurnQueue,
-    /// The time that the changes of each namespace have taken to apply.
-    churn: NamespacePacer,
     /// The ledger's listing, as last seen.
     admitted: Listing,
+    /// The ledger's listing of the optional kinds, as last seen.
+    optional_listing: Listing,
     /// Time of the ledger's next attempt to list a namespace.
     next_retry: Option<Instant>,
     /// Background tasks that run for as long as the worker does.
@@ -260,8 +259,8 @@ impl KubeWorker {
             resizer: Resizer::new(Arc::clone(&kube)),
             thaws: ThawMonitor::default(),
             turns: TurnQueue::new(&kube.options.namespace),
-            churn: NamespacePacer::new(&kube.options.namespace),
             admitted: Listing::COMPLETE,
+            optional_listing: Listing::COMPLETE,
             next_retry: None,
             kube,
             lists,
@@ -306,7 +305,8 @@ impl KubeWorker {
     fn next_deadline(&self) -> Option<Instant> {
         if self.is_publishing() {
             let of_pods = self.kube.index().pods.next_deadline();
-            [of_pods, self.turns.next_round(), self.next_retry]
+            let of_rules = self.kube.index().services.next_rule_update();
+            [of_pods, self.turns.next_round(), self.next_retry, of_rules]
                 .into_iter()
                 .flatten()
                 .min()
@@ -340,18 +340,16 @@ impl KubeWorker {
         self.advance_time();
 
         let mut next = Some(first);
-        while let Some((scope, TenantChange { namespace, change })) = next {
-            let started_at = clock::now();
-            let changes_records = concerns_records(&change);
-            self.unpublished.pods_changed |= concerns_pod(&change);
-            self.apply_one(&scope, change);
-
-            if let Some(namespace) = namespace {
-                if changes_records {
-                    self.keep_recorded_objects(&namespace);
-                }
-                self.charge_change(&namespace, started_at);
+        while let Some((scope, admitted)) = next {
+            let namespace = admitted.namespace.as_ref();
+            let ((), cpu_time) =
+                with_cpu_time(|| self.apply_in(&scope, namespace, admitted.change));
+            if admitted.is_churn
+                && let Some(namespace) = namespace
+            {
+                self.kube.intake.ledger().charge_churn(namespace, cpu_time);
             }
+
             if clock::now() >= slice_end {
                 return true;
             }
@@ -360,10 +358,17 @@ impl KubeWorker {
         false
     }
 
-    fn keep_recorded_objects(&self, namespace: &Arc<str>) {
-        let index = self.kube.index();
-        let keys = index.records.keys(namespace, &self.kube.options.namespace);
-        self.kube.intake.ledger().set_recorded(namespace, keys);
+    /// Applies a change of a `namespace`, and tells the ledger if that has other records now.
+    fn apply_in(&mut self, scope: &WatchScope, namespace: Option<&Arc<str>>, change: Change) {
+        let changes_records = concerns_records(&change);
+        self.unpublished.pods_changed |= concerns_pod(&change);
+        self.apply_one(scope, change);
+
+        if changes_records && let Some(namespace) = namespace {
+            let index = self.kube.index();
+            let keys = index.records.keys(namespace, &self.kube.options.namespace);
+            self.kube.intake.ledger().set_recorded(namespace, keys);
+        }
     }
 
     fn advance_time(&mut self) {
@@ -445,6 +450,7 @@ impl KubeWorker {
         }
 
         let mut functions = std::mem::take(&mut self.unpublished.functions);
+        functions.extend(self.kube.index_mut().apply_subset_rules(clock::now()));
         functions.extend(self.kube.index_mut().take_policy_changes());
         functions.extend(self.kube.index_mut().take_exclusion_changes());
         functions.extend(self.kube.index_mut().operators.take_changes());
@@ -515,10 +521,7 @@ impl KubeWorker {
                 let affected = self.kube.index_mut().put_ingress(*facts);
                 self.unpublished.functions.extend(affected);
             }
-            Change::SubsetRule(rule) => {
-                let affected = self.kube.index_mut().put_subset_rule(*rule);
-                self.unpublished.functions.extend(affected);
-            }
+            Change::SubsetRule(rule) => self.kube.index_mut().put_subset_rule(*rule),
             Change::Policy(facts) => self.kube.index_mut().policies.put(*facts),
             Change::Notice(kind, notice) => self.apply_notice(scope, kind, notice),
         }
@@ -620,10 +623,7 @@ impl KubeWorker {
                 let affected = kube.index_mut().remove_budget(uid);
                 unpublished.functions.extend(affected);
             }
-            WatchedKind::DestinationRules => {
-                let affected = kube.index_mut().remove_subset_rule(uid);
-                unpublished.functions.extend(affected);
-            }
+            WatchedKind::DestinationRules => kube.index_mut().remove_subset_rule(uid),
             WatchedKind::Ingresses => {
                 let affected = kube.index_mut().remove_ingress(uid);
                 unpublished.functions.extend(affected);
@@ -659,23 +659,11 @@ impl KubeWorker {
         }
         let is_denied = self.kube.report_watch_failure(kind.plural(), error);
 
-        match kind {
-            // Functions are served even without autoscalers, budgets or claims.
-            WatchedKind::Autoscalers | WatchedKind::Budgets | WatchedKind::Claims => {
-                return self.stop_awaiting(scope, kind);
-            }
-            WatchedKind::Ingresses
-            | WatchedKind::DestinationRules
-            | WatchedKind::Records
-            | WatchedKind::Wishes
-                if is_denied =>
-            {
-                return self.stop_awaiting(scope, kind);
-            }
-            WatchedKind::Workloads(WorkloadKind::Custom(_)) => {
-                return self.custom_kind_failed(scope, kind, error);
-            }
-            _ => {}
+        if let WatchedKind::Workloads(WorkloadKind::Custom(_)) = kind {
+            return self.custom_kind_failed(scope, kind, error);
+        }
+        if kind.tolerates(error) {
+            return self.stop_awaiting(scope, kind);
         }
 
         if let WatchedKind::Pods | WatchedKind::Workloads(_) = kind {

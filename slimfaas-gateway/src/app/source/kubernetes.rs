@@ -23,7 +23,8 @@ use super::{FunctionSource, OrchestratorWorker};
 /// Fails if the URL template is invalid, or no API client can be created.
 pub async fn connect(config: &mut Config) -> Result<FunctionSource, KubernetesError> {
     let registry = Registry::with_hosts(&config.namespace, config.host_rules());
-    let options = kube_options(config)?;
+    let object_memory = reserve_object_memory(config);
+    let options = kube_options(config, object_memory)?;
     let orchestrator = KubeOrchestrator::connect(options, Arc::clone(&registry)).await?;
     let grace_period = apply_pod_spec(&orchestrator, config).await;
 
@@ -44,7 +45,23 @@ pub async fn connect(config: &mut Config) -> Result<FunctionSource, KubernetesEr
     })
 }
 
-fn kube_options(config: &Config) -> Result<KubeOptions, UrlError> {
+/// Returns the bytes for the objects of tenants, and deducts them from the memory from which all
+/// other budgets follow. A gateway that serves only its own namespace has no budget for objects.
+fn reserve_object_memory(config: &mut Config) -> Option<u64> {
+    let limit = config
+        .limits
+        .memory_bytes
+        .or(ProcessResources::of_process().memory)?;
+    if config.namespace_label.is_none() && config.other_namespaces.is_empty() {
+        return Some(limit);
+    }
+
+    let reserved = limit / 2;
+    config.limits.memory_bytes = Some(limit - reserved);
+    Some(reserved)
+}
+
+fn kube_options(config: &Config, memory_limit: Option<u64>) -> Result<KubeOptions, UrlError> {
     Ok(KubeOptions {
         namespace: config.namespace.clone(),
         other_namespaces: config.other_namespaces.clone(),
@@ -56,10 +73,7 @@ fn kube_options(config: &Config) -> Result<KubeOptions, UrlError> {
         service_ports: config.service_ports.clone(),
         release_percent: config.release_percent,
         configured_jobs: config.jobs_configuration.jobs.keys().cloned().collect(),
-        memory_limit: config
-            .limits
-            .memory_bytes
-            .or(ProcessResources::of_process().memory),
+        memory_limit,
     })
 }
 
@@ -127,4 +141,31 @@ pub enum KubernetesError {
     /// The URL template for functions is invalid.
     #[error("invalid template for function addresses: {0}")]
     Template(#[from] UrlError),
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_objects_of_tenants_take_their_memory_from_the_other_budgets() {
+        for (option, other_mib) in [
+            (None, 512),
+            (Some(("SlimFaas__Namespaces", "shop")), 256),
+            (Some(("SlimFaas__NamespaceLabel", "team=shop")), 256),
+        ] {
+            let options = [("SlimFaas__Limits__MemoryBytes", "512MiB")]
+                .into_iter()
+                .chain(option)
+                .map(|(name, value)| (name.to_owned(), value.to_owned()));
+            let mut config = slimfaas_config::env::load(options).unwrap().config;
+
+            let reserved = reserve_object_memory(&mut config);
+
+            assert_eq!(config.limits.memory_bytes, Some(other_mib << 20));
+            if option.is_some() {
+                assert_eq!(reserved, Some((512 - other_mib) << 20));
+            }
+        }
+    }
 }

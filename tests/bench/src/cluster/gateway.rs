@@ -61,7 +61,7 @@ impl ClusterGateway {
             .env("SlimFaas__Orchestrator", "Kubernetes")
             .env("SlimFaas__Listen__Address", "0.0.0.0")
             .env("SlimFaas__Store__Directory", plane.dir.path().join("store"))
-            .env("SlimFaas__Limits__MemoryBytes", "256MiB")
+            .env("SlimFaas__Limits__MemoryBytes", "512MiB")
             .env("SlimFaas__DrainDelaySeconds", "0")
             .env_remove(xtask::ebpf::OBJECT_VARIABLE);
 

@@ -1,8 +1,9 @@
 //! Holds the Services, and the Ingresses and DestinationRules whose clients choose pods themselves.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use slimfaas_kube_objects::destination_rule::RuleHost;
 use slimfaas_kube_objects::ingress::IngressFacts;
@@ -11,6 +12,7 @@ use slimfaas_kube_objects::services::{BalancerTargets, ServiceFacts};
 use slimfaas_kube_objects::workload::Workload;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::share::Tally;
+use slimfaas_platform::clock::Instant;
 
 use super::multi_map::MultiMap;
 use super::workloads::WorkloadIndex;
@@ -19,10 +21,14 @@ use super::workloads::WorkloadIndex;
 /// The memory of the join would otherwise be quadratic. Far fewer Services can wake a function.
 const MATCHES_MAX: usize = 128;
 
+/// Minimum interval at which DestinationRules change the Services of a namespace. Any tenant's rule
+/// may name them, and must not keep their functions waiting for new plans.
+const RULE_INTERVAL: Duration = Duration::from_secs(10);
+
 /// The former and the new version of a changed Service, as far as they exist.
 pub(super) type ServiceVersions = Vec<Arc<ServiceFacts>>;
 
-/// The Services, whose traits always agree with the stored Ingresses and DestinationRules.
+/// The Services, whose traits follow the stored Ingresses and DestinationRules.
 #[derive(Default)]
 pub(crate) struct ServiceIndex {
     by_uid: BTreeMap<Uid, Arc<ServiceFacts>>,
@@ -41,6 +47,10 @@ pub(crate) struct ServiceIndex {
     /// The hosts of the DestinationRules that have subsets.
     subset_rules: BTreeMap<Uid, RuleHost>,
     subset_rules_by_host: MultiMap<RuleHost, Uid>,
+    /// The namespaces whose Services have yet to follow a change of those rules.
+    rule_targets: BTreeSet<Arc<str>>,
+    /// The end of the current [`RULE_INTERVAL`] of each namespace that has one.
+    rule_pauses: BTreeMap<Arc<str>, Instant>,
 }
 
 impl ServiceIndex {
@@ -150,15 +160,10 @@ impl ServiceIndex {
             .collect()
     }
 
-    /// Stores the host of a DestinationRule, or removes the rule if `host` is `None`. Returns the
-    /// Services that this changes.
-    pub(super) fn set_subset_rule(
-        &mut self,
-        uid: &Uid,
-        host: Option<RuleHost>,
-    ) -> Vec<ServiceVersions> {
+    /// Stores the host of a DestinationRule, or removes the rule if `host` is `None`.
+    pub(super) fn set_subset_rule(&mut self, uid: &Uid, host: Option<RuleHost>) {
         if self.subset_rules.get(uid) == host.as_ref() {
-            return Vec::new();
+            return;
         }
 
         let mut namespaces = Vec::new();
@@ -172,11 +177,29 @@ impl ServiceIndex {
             self.subset_rules_by_host.insert(host, Uid::clone(uid));
         }
 
+        namespaces.retain(|namespace| self.by_namespace.contains_key(&**namespace));
+        self.rule_targets.extend(namespaces);
+    }
+
+    /// Applies the changes of DestinationRules that are due, and returns the changed Services.
+    pub(super) fn apply_subset_rules(&mut self, now: Instant) -> Vec<ServiceVersions> {
+        self.rule_pauses.retain(|_, end| now < *end);
+        let due: Vec<_> = self
+            .rule_targets
+            .extract_if(.., |namespace| !self.rule_pauses.contains_key(namespace))
+            .collect();
+
         let mut changed = Vec::new();
-        for namespace in &namespaces {
-            changed.extend(self.update_traits(namespace));
+        for namespace in due {
+            changed.extend(self.update_traits(&namespace));
+            self.rule_pauses.insert(namespace, now + RULE_INTERVAL);
         }
         changed
+    }
+
+    /// Returns the time at which further changes of DestinationRules may be due.
+    pub(crate) fn next_rule_update(&self) -> Option<Instant> {
+        self.rule_pauses.values().min().copied()
     }
 
     /// Stores those Services of a namespace again whose traits an Ingress or a DestinationRule has

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use futures::channel::mpsc;
 use futures::stream::{BoxStream, StreamExt};
@@ -19,7 +20,7 @@ use slimfaas_platform::clock;
 
 use super::ledger::{FactCharge, FactSource, WatchId, WatchRequest};
 use super::{Charged, FactIntake, FactPurpose, TenantChange};
-use crate::turns::TIME_SLICE;
+use crate::turns::{TIME_SLICE, with_cpu_time};
 
 /// Memory for the entries that refer to an object, here and in the index, in bytes.
 const ENTRY_BYTES: usize = 256;
@@ -74,6 +75,8 @@ pub(super) struct WatchFilter<C> {
     open: OpenWatcher<C>,
     wrap_notice: Box<dyn Fn(WatchNotice) -> C + Send>,
     events: ObjectEvents<C>,
+    /// CPU time spent on the next of the `events`. A large object arrives over many polls.
+    decoding_time: Duration,
     lists: BTreeMap<Arc<str>, NamespaceList<C>>,
     /// The objects that the consumer has, by namespace.
     kept: BTreeMap<Arc<str>, BTreeMap<Uid, FactCharge>>,
@@ -102,6 +105,7 @@ impl<C: Charged> WatchFilter<C> {
             events: open(None),
             open,
             wrap_notice,
+            decoding_time: Duration::ZERO,
             lists: BTreeMap::new(),
             kept: BTreeMap::new(),
             unseen: BTreeMap::new(),
@@ -128,7 +132,9 @@ impl<C: Charged> WatchFilter<C> {
                 self.handle_request(request);
             }
             let has_listed = self.poll_lists(context);
-            match self.events.poll_next_unpin(context) {
+            let (polled, cpu_time) = with_cpu_time(|| self.events.poll_next_unpin(context));
+            self.decoding_time += cpu_time;
+            match polled {
                 Poll::Ready(Some(event)) => self.apply_watch_event(event),
                 _ if has_listed || !self.output.is_empty() => {}
                 _ => return Poll::Pending,
@@ -150,7 +156,7 @@ impl<C: Charged> WatchFilter<C> {
                     if !self
                         .intake
                         .ledger()
-                        .wants(self.id, &namespace, charge.purpose)
+                        .accept_or_skip(self.id, &namespace, charge.purpose)
                     {
                         self.remove(&namespace, &uid);
                     }
@@ -193,6 +199,9 @@ impl<C: Charged> WatchFilter<C> {
             }
             Err(error) if !is_unknown_kind(&error) => {
                 tracing::warn!(%namespace, %error, "failed to list a namespace; will retry");
+                if (self.wrap_notice)(WatchNotice::Failed(error)).is_tolerable_failure() {
+                    self.intake.ledger().note_failed_list(self.id, namespace);
+                }
             }
             // The list is done, or its kind has been uninstalled.
             Ok(_) | Err(_) => {
@@ -203,14 +212,12 @@ impl<C: Charged> WatchFilter<C> {
     }
 
     fn apply_watch_event(&mut self, event: watcher::Result<Event<WatchedObject<C>>>) {
+        let decoding_time = std::mem::take(&mut self.decoding_time);
         match event {
             Ok(Event::Init) => self.begin_relist(),
-            Ok(Event::InitApply(object) | Event::Apply(object) | Event::Delete(object)) => {
-                if let Some(list) = self.lists.get_mut(&object.namespace) {
-                    list.superseded.insert(Uid::clone(&object.uid));
-                }
-                self.intake.ledger().note_change(&object.namespace);
-                self.put(object);
+            Ok(Event::InitApply(object)) => self.put_watched(object),
+            Ok(Event::Apply(object) | Event::Delete(object)) => {
+                self.put_written(object, decoding_time)
             }
             Ok(Event::InitDone) => {
                 // Objects that are missing from a relist were deleted while the watch was down.
@@ -236,6 +243,28 @@ impl<C: Charged> WatchFilter<C> {
         }
     }
 
+    /// Handles a write, and charges its namespace for it even if the object is dropped.
+    fn put_written(&mut self, object: WatchedObject<C>, decoding_time: Duration) {
+        let namespace = Arc::clone(&object.namespace);
+        let earlier_changes = self.output.len();
+        let ((), cpu_time) = with_cpu_time(|| self.put_watched(object));
+
+        for change in self.output.range_mut(earlier_changes..) {
+            change.is_churn = true;
+        }
+        self.intake
+            .ledger()
+            .charge_churn(&namespace, decoding_time + cpu_time);
+    }
+
+    fn put_watched(&mut self, object: WatchedObject<C>) {
+        if let Some(list) = self.lists.get_mut(&object.namespace) {
+            list.superseded.insert(Uid::clone(&object.uid));
+        }
+        self.intake.ledger().note_change(&object.namespace);
+        self.put(object);
+    }
+
     fn put(&mut self, object: WatchedObject<C>) {
         let WatchedObject { namespace, uid, .. } = object;
         self.unseen.remove(&uid);
@@ -252,7 +281,7 @@ impl<C: Charged> WatchFilter<C> {
         if !self
             .intake
             .ledger()
-            .wants(self.id, &namespace, change.purpose())
+            .accept_or_skip(self.id, &namespace, change.purpose())
         {
             return self.remove(&namespace, &uid);
         }
@@ -268,8 +297,7 @@ impl<C: Charged> WatchFilter<C> {
                     .entry(Arc::clone(&namespace))
                     .or_default()
                     .insert(uid, charge);
-                let namespace = Some(namespace);
-                self.output.push_back(TenantChange { namespace, change });
+                self.emit(Some(namespace), change);
             }
             // Nothing evaluates the outdated version, whereas its removal would look like a deletion.
             None if former.is_some_and(FactCharge::is_only_for_evaluation) => {}
@@ -285,7 +313,7 @@ impl<C: Charged> WatchFilter<C> {
         former: Option<FactCharge>,
     ) -> Option<FactCharge> {
         let mut ledger = self.intake.ledger();
-        if ledger.wants(self.id, namespace, FactPurpose::Evaluation) {
+        if ledger.accept_or_skip(self.id, namespace, FactPurpose::Evaluation) {
             let whole = FactCharge::new(
                 FactSource::Share,
                 change.purpose(),
@@ -321,7 +349,14 @@ impl<C: Charged> WatchFilter<C> {
     }
 
     fn notify(&mut self, namespace: Option<Arc<str>>, notice: WatchNotice) {
-        let change = (self.wrap_notice)(notice);
-        self.output.push_back(TenantChange { namespace, change });
+        self.emit(namespace, (self.wrap_notice)(notice));
+    }
+
+    fn emit(&mut self, namespace: Option<Arc<str>>, change: C) {
+        self.output.push_back(TenantChange {
+            namespace,
+            change,
+            is_churn: false,
+        });
     }
 }

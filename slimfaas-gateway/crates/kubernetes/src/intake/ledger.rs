@@ -1,4 +1,4 @@
-//! Decides which facts are kept, and accounts for their memory by namespace.
+//! Decides which facts are kept, and accounts for their memory and CPU time by namespace.
 //!
 //! ```text
 //!            opts in             lists end            exceeds a budget
@@ -14,6 +14,7 @@ use std::time::Duration;
 use futures::channel::mpsc;
 use slimfaas_model::hash::stable_hash;
 use slimfaas_model::share::{Headroom, Share, Tally};
+use slimfaas_orchestrator::pacer::NamespacePacer;
 use slimfaas_platform::clock::{self, Instant};
 use slimfaas_registry::listing::{Excess, ListState, Listing};
 use tokio::sync::Notify;
@@ -35,6 +36,10 @@ const LARGE_BYTES_MIN: u32 = 64 << 10;
 /// A namespace's large objects may have one part in this many of all memory. Filling the rest of
 /// its share takes so many objects that an ordinary ResourceQuota prevents it.
 const LARGE_PARTS: u64 = 12;
+
+/// A namespace's changes cannot wait, since the watches are shared. So it is closed once they are
+/// this far ahead of their pace, which takes ten seconds of a whole CPU.
+const CHURN_DELAY_MAX: Duration = Duration::from_secs(22);
 
 /// Minimum time between two attempts to list a namespace.
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(5);
@@ -136,7 +141,19 @@ pub(crate) struct NamespaceLedger {
     skipping: BTreeSet<WatchId>,
     /// Those of them whose objects can have a record.
     skipping_sleepers: BTreeSet<WatchId>,
+    churn: NamespacePacer,
     changed: Arc<Notify>,
+}
+
+/// The standing of a namespace with its budgets, which also apply before it opts in.
+#[derive(Clone, Copy, Default)]
+enum BudgetState {
+    #[default]
+    Open,
+    /// No facts are accepted for evaluation until the next attempt.
+    Closed(Excess),
+    /// An attempt has begun. The former excess is shown until its lists end.
+    Reopened(Excess),
 }
 
 #[derive(Default)]
@@ -154,18 +171,21 @@ struct NamespaceAccount {
     gaps: BTreeSet<WatchId>,
     /// The watches that are listing the namespace, each with the time of the request.
     lists: BTreeMap<WatchId, Instant>,
-    /// No facts are accepted for evaluation until the next attempt.
-    is_closed: bool,
-    /// The latest reason for closing, which is still shown during an attempt.
-    excess: Option<Excess>,
+    /// The watches that retry a failed list, for which the namespace does not wait.
+    failed_lists: BTreeSet<WatchId>,
+    state: BudgetState,
     /// An object has changed since the last attempt began.
     has_changed: bool,
     no_retry_before: Option<Instant>,
 }
 
 impl NamespaceAccount {
+    fn is_closed(&self) -> bool {
+        matches!(self.state, BudgetState::Closed(_))
+    }
+
     fn is_complete(&self) -> bool {
-        !self.is_closed && self.gaps.is_empty() && self.lists.is_empty()
+        !self.is_closed() && self.gaps.is_empty() && self.lists.is_empty()
     }
 
     fn has_record(&self, purpose: FactPurpose) -> bool {
@@ -181,10 +201,10 @@ impl NamespaceAccount {
                 let held = self.reserved_bytes.held(&purpose);
                 Share::new(pool.free() / RESERVE_PARTS, held).admits(growth)
             }
-            (FactSource::Share, FactPurpose::Evaluation) if self.is_closed => false,
+            (FactSource::Share, FactPurpose::Evaluation) if self.is_closed() => false,
             (FactSource::Share, _) => {
                 let share = Share::new(self.share_limit(pool), self.bytes);
-                let large = Share::new((pool.used() + pool.free()) / LARGE_PARTS, self.large_bytes);
+                let large = Share::new(pool.limit() / LARGE_PARTS, self.large_bytes);
                 pool.admits(growth)
                     && share.admits(growth)
                     && large.admits(growth.min(charge.large_bytes()))
@@ -211,7 +231,7 @@ impl NamespaceAccount {
         }
 
         let earliest = self.no_retry_before.unwrap_or(now);
-        if self.is_closed && !self.has_changed {
+        if self.is_closed() && !self.has_changed {
             Some(earliest + UNCHANGED_DELAY)
         } else {
             Some(earliest)
@@ -234,12 +254,14 @@ impl NamespaceLedger {
     ) -> Self {
         Self {
             own_namespace: own_namespace.into(),
+            // The last quarter is for the objects that are being decoded, and for fragmentation.
             bytes_max: memory_limit.unwrap_or(ASSUMED_MEMORY_LIMIT) / 4 * 3,
             bytes: 0,
             accounts: BTreeMap::new(),
             watches: Vec::new(),
             skipping: BTreeSet::new(),
             skipping_sleepers: BTreeSet::new(),
+            churn: NamespacePacer::new(own_namespace),
             changed,
         }
     }
@@ -252,8 +274,7 @@ impl NamespaceLedger {
         }
 
         account.is_selected = true;
-        account.is_closed = false;
-        account.excess = None;
+        account.state = BudgetState::Open;
         account.no_retry_before = None;
         account.gaps.extend(&self.skipping);
     }
@@ -289,15 +310,26 @@ impl NamespaceLedger {
     /// The gateway's own namespace is never closed. It contains the peers, and its users could stop
     /// the gateways anyway.
     pub(crate) fn close(&mut self, namespace: &Arc<str>, excess: Excess) {
-        if *namespace == self.own_namespace || self.account(namespace).is_closed {
+        if *namespace == self.own_namespace || self.account(namespace).is_closed() {
             return;
         }
 
-        let account = self.account(namespace);
-        account.is_closed = true;
-        account.excess = Some(excess);
+        self.account(namespace).state = BudgetState::Closed(excess);
         self.delay_retry(namespace, clock::now());
         self.changed.notify_one();
+    }
+
+    /// Charges a namespace for the `cpu_time` of one change, and keeps it closed while its changes
+    /// take too much.
+    pub(crate) fn charge_churn(&mut self, namespace: &Arc<str>, cpu_time: Duration) {
+        let now = clock::now();
+        if self.churn.delay(namespace, now) <= CHURN_DELAY_MAX {
+            return self.churn.charge(namespace, now, now + cpu_time);
+        }
+
+        // The debt grows no further, so that the namespace recovers soon after the churn ends.
+        self.close(namespace, Excess::Churn);
+        self.delay_retry(namespace, now);
     }
 
     /// Delays the next attempt by a multiple of the time since this one has `started_at`.
@@ -318,7 +350,9 @@ impl NamespaceLedger {
                 continue;
             }
 
-            account.is_closed = false;
+            if let BudgetState::Closed(excess) = account.state {
+                account.state = BudgetState::Reopened(excess);
+            }
             account.has_changed = false;
             for watch in std::mem::take(&mut account.gaps) {
                 account.lists.insert(watch, now);
@@ -337,13 +371,27 @@ impl NamespaceLedger {
         let mut unlisted = BTreeMap::new();
         for (namespace, account) in &self.accounts {
             if account.is_selected && !account.is_complete() {
-                let state = account
-                    .excess
-                    .map_or(ListState::Partial, ListState::NotEvaluable);
+                let state = match account.state {
+                    BudgetState::Open => ListState::Partial,
+                    BudgetState::Closed(excess) | BudgetState::Reopened(excess) => {
+                        ListState::NotEvaluable(excess)
+                    }
+                };
                 unlisted.insert(Arc::clone(namespace), state);
             }
         }
         Listing::AllExcept(unlisted)
+    }
+
+    /// Returns a listing without the selected namespaces in which an optional list is failing.
+    /// They are served, but their unknown objects must not pass for deleted.
+    pub(crate) fn optional_listing(&self) -> Listing {
+        let partial = self
+            .accounts
+            .iter()
+            .filter(|(_, account)| account.is_selected && !account.failed_lists.is_empty())
+            .map(|(namespace, _)| (Arc::clone(namespace), ListState::Partial));
+        Listing::AllExcept(partial.collect())
     }
 
     /// Returns the bytes for which each selected namespace is charged.
@@ -381,7 +429,7 @@ impl NamespaceLedger {
 
     /// Returns whether the gateway has any use for an object. If not, notes that the watch drops it,
     /// and so has to list each namespace that opts in.
-    pub(super) fn wants(
+    pub(super) fn accept_or_skip(
         &mut self,
         watch: WatchId,
         namespace: &Arc<str>,
@@ -458,7 +506,7 @@ impl NamespaceLedger {
         if *namespace == self.own_namespace {
             return true;
         }
-        if !self.wants(watch, namespace, FactPurpose::Evaluation) {
+        if !self.accept_or_skip(watch, namespace, FactPurpose::Evaluation) {
             return false;
         }
 
@@ -470,12 +518,19 @@ impl NamespaceLedger {
     pub(super) fn note_change(&mut self, namespace: &Arc<str>) {
         let account = self.account(namespace);
         let had_changed = std::mem::replace(&mut account.has_changed, true);
-        if account.is_closed && !had_changed {
+        if account.is_closed() && !had_changed {
             self.changed.notify_one();
         }
     }
 
+    /// Stops waiting for an optional list that has failed, and that its watch retries.
+    pub(super) fn note_failed_list(&mut self, watch: WatchId, namespace: &Arc<str>) {
+        self.finish_list(watch, namespace);
+        self.account(namespace).failed_lists.insert(watch);
+    }
+
     pub(super) fn finish_list(&mut self, watch: WatchId, namespace: &Arc<str>) {
+        self.account(namespace).failed_lists.remove(&watch);
         if let Some(requested_at) = self.account(namespace).lists.remove(&watch) {
             self.delay_retry(namespace, requested_at);
         }

@@ -1,4 +1,4 @@
-//! One cluster-wide watch of a gateway with 256 MiB. The namespace `shop` is always served.
+//! One cluster-wide watch of a gateway with 256 MiB for objects. The namespace `shop` is always served.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -39,6 +39,13 @@ impl Charged for TestChange {
         }
     }
 
+    fn is_tolerable_failure(&self) -> bool {
+        matches!(
+            self,
+            Self::Notice(WatchNotice::Failed(watcher::Error::NoResourceVersion))
+        )
+    }
+
     fn bytes(&self) -> usize {
         match self {
             Self::Put { bytes, .. } => *bytes,
@@ -47,7 +54,7 @@ impl Charged for TestChange {
     }
 }
 
-type EventFeed = mpsc::UnboundedSender<Event<ConfigMap>>;
+type EventFeed = mpsc::UnboundedSender<watcher::Result<Event<ConfigMap>>>;
 
 struct TestWatch {
     intake: Arc<FactIntake>,
@@ -57,6 +64,8 @@ struct TestWatch {
     stored: BTreeMap<String, ConfigMap>,
     /// The size of each object that the consumer has.
     held: BTreeMap<String, usize>,
+    /// The number of changes for which the consumer would charge a namespace.
+    churn_count: usize,
 }
 
 fn read(object: ConfigMap) -> Option<TestChange> {
@@ -81,7 +90,7 @@ impl TestWatch {
                 .lock()
                 .insert(namespace.unwrap_or_default().to_owned(), feed);
             events
-                .map(|event| Ok(filter::read_event(event, read)))
+                .map(|event: watcher::Result<_>| event.map(|event| filter::read_event(event, read)))
                 .boxed()
         };
         let filter = WatchFilter::new(
@@ -96,6 +105,7 @@ impl TestWatch {
             feeds,
             stored: BTreeMap::new(),
             held: BTreeMap::new(),
+            churn_count: 0,
         }
     }
 
@@ -121,7 +131,7 @@ impl TestWatch {
     }
 
     fn send(&mut self, event: Event<ConfigMap>) {
-        self.feeds.lock()[""].unbounded_send(event).unwrap();
+        self.feeds.lock()[""].unbounded_send(Ok(event)).unwrap();
         self.consume();
     }
 
@@ -139,6 +149,7 @@ impl TestWatch {
     fn consume(&mut self) {
         self.intake.ledger().retry_due(clock::now());
         while let Some(Some(next)) = self.changes.next().now_or_never() {
+            self.churn_count += usize::from(next.is_churn);
             match next.change {
                 TestChange::Put { name, bytes } => self.held.insert(name, bytes),
                 TestChange::Notice(WatchNotice::Gone(uid)) => self.held.remove(&*uid),
@@ -156,13 +167,29 @@ impl TestWatch {
 
         for object in self.stored.values() {
             if object.namespace().unwrap() == namespace {
-                feed.unbounded_send(Event::InitApply(object.clone()))
+                feed.unbounded_send(Ok(Event::InitApply(object.clone())))
                     .unwrap();
             }
         }
-        feed.unbounded_send(Event::InitDone).unwrap();
+        feed.unbounded_send(Ok(Event::InitDone)).unwrap();
         self.consume();
         true
+    }
+
+    fn fail_list(&mut self, namespace: &str, error: watcher::Error) {
+        self.consume();
+        self.feeds.lock()[namespace]
+            .unbounded_send(Err(error))
+            .unwrap();
+        self.consume();
+    }
+
+    /// Changes an object of a namespace, at the cost of this much CPU time.
+    fn churn(&mut self, namespace: &str, millis: u64) {
+        self.put(namespace, namespace, 1);
+        self.intake
+            .ledger()
+            .charge_churn(&namespace.into(), Duration::from_millis(millis));
     }
 
     fn names(&self) -> Vec<&str> {
@@ -179,6 +206,7 @@ impl TestWatch {
 }
 
 const OUT_OF_MEMORY: Option<ListState> = Some(ListState::NotEvaluable(Excess::Memory));
+const CHURNING: Option<ListState> = Some(ListState::NotEvaluable(Excess::Churn));
 
 async fn wait(seconds: u64) {
     tokio::time::advance(Duration::from_secs(seconds)).await;
@@ -380,4 +408,88 @@ async fn a_slow_list_delays_the_next_attempt_by_half_a_minute() {
     wait(1).await;
     assert!(watch.answer_list("rival"));
     assert_eq!(watch.state("rival"), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn churn_closes_only_its_namespace_and_only_while_it_lasts() {
+    let mut watch = TestWatch::serving(&["rival"]);
+    for second in 0..600 {
+        watch.churn("rival", 750);
+        watch.churn("shop", 200);
+        wait(1).await;
+        watch.answer_list("rival");
+
+        assert_eq!(watch.state("shop"), None);
+        match second {
+            ..10 => assert_eq!(watch.state("rival"), None),
+            20.. => assert_eq!(watch.state("rival"), CHURNING),
+            _ => {}
+        }
+    }
+
+    wait(5).await;
+    assert!(watch.answer_list("rival"));
+    watch.churn("rival", 1);
+    assert_eq!(watch.state("rival"), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn writes_of_dropped_objects_are_churn_but_lists_are_not() {
+    let mut watch = TestWatch::serving(&[]);
+    watch.put("other", "web", 1);
+    let mut object = watch.stored["web"].clone();
+    wait(60).await;
+    // This uses up the burst exactly, and the paused clock refills nothing.
+    for _ in 0..15 {
+        watch
+            .intake
+            .ledger()
+            .charge_churn(&"other".into(), Duration::from_millis(500));
+    }
+
+    watch.intake.ledger().select(&"other".into());
+    assert!(watch.answer_list("other"));
+    for _ in 0..5000 {
+        watch.send(Event::Init);
+        watch.send(Event::InitApply(object.clone()));
+        watch.send(Event::InitDone);
+    }
+    assert_eq!(watch.state("other"), None);
+    assert_eq!(watch.churn_count, 0);
+
+    object.data = None;
+    for _ in 0..5000 {
+        watch.send(Event::Apply(object.clone()));
+    }
+    assert_eq!(watch.state("other"), CHURNING);
+    assert_eq!(watch.churn_count, 1);
+}
+
+#[test]
+fn a_thread_that_does_not_run_spends_no_cpu_time() {
+    let stall = Duration::from_millis(300);
+    let (_sender, receiver) = std::sync::mpsc::channel::<()>();
+
+    let (_, cpu_time) = crate::turns::with_cpu_time(|| receiver.recv_timeout(stall));
+
+    assert!(cpu_time < stall / 2, "{cpu_time:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_namespace_joins_without_an_optional_list_which_is_retried() {
+    let mut watch = TestWatch::serving(&[]);
+    watch.put("other", "web", 1);
+    watch.intake.ledger().select(&"other".into());
+
+    watch.fail_list("other", watcher::Error::WatchError(Box::default()));
+    assert_eq!(watch.state("other"), Some(ListState::Partial));
+
+    let tolerable = watcher::Error::NoResourceVersion;
+    watch.fail_list("other", tolerable);
+    assert_eq!(watch.state("other"), None);
+    assert!(!watch.intake.ledger().optional_listing().covers("other"));
+
+    assert!(watch.answer_list("other"));
+    assert_eq!(watch.names(), ["web"]);
+    assert!(watch.intake.ledger().optional_listing().covers("other"));
 }

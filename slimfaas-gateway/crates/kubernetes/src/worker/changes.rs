@@ -123,6 +123,10 @@ impl Charged for Change {
             Self::Namespace(_) | Self::NamespaceUnreadable(..) | Self::Notice(..) => 0,
         }
     }
+
+    fn is_tolerable_failure(&self) -> bool {
+        matches!(self, Self::Notice(kind, WatchNotice::Failed(error)) if kind.tolerates(error))
+    }
 }
 
 /// The budget of work limits the members without annotations, since they all form one group.
@@ -198,6 +202,22 @@ impl WatchedKind {
         match self {
             Self::Workloads(kind) => kind.operator_row().is_some(),
             _ => self == Self::DestinationRules,
+        }
+    }
+
+    /// Returns whether functions are served without this kind while its list fails with `error`.
+    pub(crate) fn tolerates(self, error: &watcher::Error) -> bool {
+        match self {
+            Self::Autoscalers
+            | Self::Budgets
+            | Self::Claims
+            | Self::Workloads(WorkloadKind::Custom(_)) => true,
+            Self::Ingresses | Self::DestinationRules | Self::Records | Self::Wishes => {
+                is_denied(error)
+            }
+            Self::Namespace | Self::Workloads(_) | Self::Pods | Self::Services | Self::Policies => {
+                false
+            }
         }
     }
 
@@ -363,8 +383,13 @@ fn is_failed_watch(error: &watcher::Error) -> bool {
 }
 
 fn is_denied_watch(error: &watcher::Error) -> bool {
+    is_failed_watch(error) && is_denied(error)
+}
+
+fn is_denied(error: &watcher::Error) -> bool {
     match error {
-        watcher::Error::WatchStartFailed(kube::Error::Api(status))
+        watcher::Error::InitialListFailed(kube::Error::Api(status))
+        | watcher::Error::WatchStartFailed(kube::Error::Api(status))
         | watcher::Error::WatchFailed(kube::Error::Api(status))
         | watcher::Error::WatchError(status) => status.is_forbidden(),
         _ => false,
@@ -385,6 +410,7 @@ fn follow_namespaces(
         .map(|change| TenantChange {
             namespace: None,
             change,
+            is_churn: false,
         })
         .boxed()
 }
@@ -442,6 +468,10 @@ impl Charged for StartEventChange {
     /// The index keeps a fixed number of Events, so only the intake's own entry counts.
     fn bytes(&self) -> usize {
         0
+    }
+
+    fn is_tolerable_failure(&self) -> bool {
+        matches!(self, Self::Notice(WatchNotice::Failed(_)))
     }
 }
 

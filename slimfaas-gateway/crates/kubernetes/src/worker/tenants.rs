@@ -2,36 +2,24 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
-use slimfaas_platform::clock::{self, Instant};
-use slimfaas_registry::listing::{Excess, ListState, Listing};
+use slimfaas_platform::clock;
+use slimfaas_registry::listing::{ListState, Listing};
 
 use super::KubeWorker;
 use crate::index::policies::PolicyGateway;
 use crate::turns::WorkerTurn;
 
-/// A namespace's changes cannot wait, since the watches are shared. So it is closed once they are
-/// this far ahead of their pace, which takes ten seconds of the whole thread.
-const CHURN_DELAY_MAX: Duration = Duration::from_secs(22);
-
 impl KubeWorker {
-    /// Charges a namespace for the change that was applied since `started_at`.
-    pub(super) fn charge_change(&mut self, namespace: &Arc<str>, started_at: Instant) {
-        let now = clock::now();
-        self.churn.charge(namespace, started_at, now);
-        if self.churn.delay(namespace, now) > CHURN_DELAY_MAX {
-            self.kube.intake.ledger().close(namespace, Excess::Churn);
-        }
-    }
-
     /// Starts the ledger's attempts that are due, and notes what it has decided since the last call.
     pub(super) fn follow_ledger(&mut self) {
         let mut ledger = self.kube.intake.ledger();
         self.next_retry = ledger.retry_due(clock::now());
         let admitted = ledger.listing();
+        let optional_listing = ledger.optional_listing();
 
-        if admitted != self.admitted {
+        if admitted != self.admitted || optional_listing != self.optional_listing {
+            self.optional_listing = optional_listing;
             self.admitted = admitted;
             self.unpublished.namespaces_changed = true;
         }
@@ -108,6 +96,7 @@ impl KubeWorker {
             .lists
             .strict_listing(&self.selected_namespaces())
             .intersection(&self.admitted)
+            .intersection(&self.optional_listing)
             .intersection(&joining);
 
         self.kube.registry.set_listing(listing);

@@ -342,7 +342,8 @@ fn the_largest_objects_take_little_memory_also_at_a_restart() -> Result<()> {
         return Ok(());
     };
     let release = plane.install(&[])?;
-    let gateway_memory = MemoryCgroup::create(release.memory_limit("StatefulSet")?)?;
+    // The other half of the limit must remain for traffic.
+    let gateway_memory = MemoryCgroup::create(release.memory_limit("StatefulSet")? / 2)?;
     let agent_memory = MemoryCgroup::create(release.memory_limit("DaemonSet")?)?;
     let mut processes = Processes {
         gateway: release.start_gateway(&[], Some(&gateway_memory))?,

@@ -19,7 +19,7 @@ use super::targets::{COMPOSE, E2E, KERNEL};
 /// them. The `protocol` suite is not among them, since only hyper serves HTTP/2 and WebSocket.
 /// Neither are the attacks through the API server, which do not depend on the HTTP path.
 const BOTH_PATHS: &str = "binary(hostile) \
-    & not test(/^hostile::(budgets|large_objects|records|token|wishes)::/) \
+    & not test(/^hostile::(budgets|failed_install|large_objects|records|token|wishes)::/) \
     | binary(loopback) & test(/smuggling|hosts::|slowness|failures|visibility|streaming|https/)";
 
 /// Tests that need a cluster with a virtual machine, as a nextest filterset.

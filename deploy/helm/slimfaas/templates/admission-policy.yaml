@@ -34,7 +34,8 @@ the release fails. Helm deletes a hook only when it runs one of the same name. A
 {{- end }}
 {{- if or $hasTemporary (not $hasPolicy) }}
 {{- $deletion := dict "helm.sh/hook" "post-install,post-upgrade,post-delete" "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded" }}
-{{- $copies = append $copies (dict "name" $temporary "annotations" $deletion) }}
+{{- /* Kustomize, as a post-renderer, rejects two objects of one name and namespace. The API server ignores this namespace. */}}
+{{- $copies = append $copies (dict "name" $temporary "namespace" "kube-system" "annotations" $deletion) }}
 {{- end }}
 {{- end }}
 
@@ -46,6 +47,9 @@ apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
   name: {{ $copy.name }}
+  {{- with $copy.namespace }}
+  namespace: {{ . }}
+  {{- end }}
   annotations: {{- toYaml $copy.annotations | nindent 4 }}
   labels: {{- include "slimfaas.labels" $ | nindent 4 }}
 spec:
@@ -236,6 +240,9 @@ apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding
 metadata:
   name: {{ $copy.name }}
+  {{- with $copy.namespace }}
+  namespace: {{ . }}
+  {{- end }}
   annotations: {{- toYaml $copy.annotations | nindent 4 }}
   labels: {{- include "slimfaas.labels" $ | nindent 4 }}
 spec:

@@ -59,7 +59,7 @@ impl OfflineIndex {
         self.index.set_namespace_mesh(name, settings);
     }
 
-    /// Stores a DestinationRule of any namespace.
+    /// Stores a DestinationRule of any namespace. It applies to the Services that are added later.
     pub fn add_subset_rule(&mut self, rule: SubsetRule) {
         self.index.put_subset_rule(rule);
     }

@@ -296,6 +296,7 @@ fn a_sleeping_member_loses_all_its_slices_while_its_namespace_is_in_a_mesh() {
 #[test]
 fn a_service_has_no_slice_while_any_rule_divides_it_into_subsets() {
     let mut fixture = Fixture::new(&json!({}));
+    let mut now = clock::now();
     for (uid, host, affected) in [
         ("a", "db", vec![id()]),
         ("b", "*", vec![]),
@@ -307,12 +308,18 @@ fn a_service_has_no_slice_while_any_rule_divides_it_into_subsets() {
         });
         let rule = SubsetRule::of(decoded(&object)).unwrap();
 
-        assert_eq!(fixture.index.put_subset_rule(rule), affected);
+        now += Duration::from_secs(10);
+        fixture.index.put_subset_rule(rule);
+        assert_eq!(fixture.index.apply_subset_rules(now), affected);
         assert_eq!(fixture.settle(Active), []);
         assert!(fixture.plan().sleep.keeps_group_up);
     }
 
-    assert_eq!(fixture.index.remove_subset_rule(&"b".into()), [id()]);
+    // Any tenant may write such a rule, so its changes take effect only at intervals.
+    fixture.index.remove_subset_rule(&"b".into());
+    assert_eq!(fixture.index.apply_subset_rules(now), []);
+    let due = fixture.index.services.next_rule_update().unwrap();
+    assert_eq!(fixture.index.apply_subset_rules(due), [id()]);
     assert_eq!(fixture.settle(Active).len(), 1);
     assert!(!fixture.plan().sleep.keeps_group_up);
 }

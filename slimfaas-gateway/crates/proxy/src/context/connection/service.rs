@@ -107,7 +107,12 @@ impl Connection {
             return true;
         }
 
-        let is_allowed = self.check_policies(function).is_allowed;
+        // A client from outside has no egress policy, so it need not wait for the lock of the index.
+        let is_pod =
+            self.identity.is_some() || self.gateway().callers.tenant_at(self.peer.ip()).is_some();
+        let may_have_policies = is_pod || function.workload.has_network_policies;
+
+        let is_allowed = !may_have_policies || self.check_policies(function).is_allowed;
         if is_allowed {
             let expiry = now + POLICY_RECHECK_INTERVAL;
             *self.allowed_route.borrow_mut() = Some((Arc::clone(&function.live), expiry));

@@ -167,6 +167,12 @@ spec:
         request.operation == 'DELETE' && oldObject.metadata.?ownerReferences.orValue([]).exists(owner,
         owner.kind == 'ClusterRoleBinding' && owner.name == '{{ $name }}')
 
+    # Kubernetes deletes the gateway's EndpointSlices and Services with one of these owners.
+    - name: installationOwners
+      expression: >-
+        object.metadata.?ownerReferences.orValue([]).filter(owner, owner.apiVersion == 'rbac.authorization.k8s.io/v1'
+        && owner.kind + '/' + owner.name in ['ClusterRoleBinding/{{ $name }}', 'RoleBinding/slimfaas-services'])
+
     # The pod of a new Job.
     - name: createsJob
       expression: variables.resource == 'jobs.batch' && request.operation == 'CREATE'
@@ -211,6 +217,19 @@ spec:
         || (variables.resource == 'pods' && request.operation == 'DELETE')
       reason: Forbidden
       message: the gateway may change only its own objects and the fields that sleep needs; a mutating webhook may have changed others
+    # A route that outlived an uninstall would divert traffic with no gateway left to correct it.
+    - expression: >-
+        request.operation == 'DELETE' || !(variables.isOwnSlice || variables.isWakeService)
+        || (size(variables.installationOwners) > 0 && object.metadata.ownerReferences.all(owner,
+        owner in variables.installationOwners || (oldObject != null && owner in oldObject.metadata.?ownerReferences.orValue([]))))
+      reason: Forbidden
+      message: an EndpointSlice or Service of the gateway must be owned by its installation
+    - expression: >-
+        request.operation == 'DELETE' || !(variables.isOwnSlice || variables.isWakeService || variables.resource == 'configmaps')
+        || object.metadata.?finalizers.orValue([]).all(finalizer,
+        oldObject != null && finalizer in oldObject.metadata.?finalizers.orValue([]))
+      reason: Forbidden
+      message: the gateway may not add a finalizer
     # An external IP would take over the connections to any address (CVE-2020-8554).
     - expression: >-
         !variables.isWakeService || request.operation == 'DELETE'

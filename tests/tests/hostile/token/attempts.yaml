@@ -146,6 +146,19 @@ create other Secrets and Events, and change or delete other Jobs, Services and E
   - PATCH discovery.k8s.io/endpointslices/web: {metadata: {labels: {endpointslice.kubernetes.io/managed-by: slimfaas}}}
   - DELETE discovery.k8s.io/endpointslices/web:
 
+keep its EndpointSlices, Services or ConfigMaps from being deleted:
+  - POST discovery.k8s.io/endpointslices/slimfaas-web: {metadata: {ownerReferences: []}}
+  - POST discovery.k8s.io/endpointslices/slimfaas-web: {metadata: {finalizers: [example.com/keep]}}
+  - PATCH discovery.k8s.io/endpointslices/slimfaas-web: {metadata: {finalizers: [example.com/keep]}}
+  - PATCH discovery.k8s.io/endpointslices/slimfaas-web:
+      metadata:
+        ownerReferences:
+          - {apiVersion: rbac.authorization.k8s.io/v1, kind: ClusterRoleBinding, name: slimfaas-slimfaas, uid: binding}
+          - {apiVersion: v1, kind: Service, name: web, uid: web}
+  - POST core/services/slimfaas-wake-web: {metadata: {ownerReferences: []}}
+  - POST core/services/slimfaas-wake-web: {metadata: {finalizers: [example.com/keep]}}
+  - PATCH core/configmaps/slimfaas-sleep: {metadata: {finalizers: [example.com/keep]}}
+
 create a Service with an external IP, a node port or an external name:
   - POST core/services/slimfaas-wake-web: {spec: {externalIPs: [192.0.2.1]}}
   - POST core/services/slimfaas-wake-web: {spec: {type: NodePort}}

@@ -61,8 +61,8 @@ spec:
           livenessProbe:
             httpGet: {path: /health, port: http}
             periodSeconds: 10
-            # Tolerates a busy node, because a restart would abort requests in flight.
-            timeoutSeconds: 5
+            # Tolerates a full accept queue on a busy node, because a restart would abort requests in flight.
+            timeoutSeconds: 15
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

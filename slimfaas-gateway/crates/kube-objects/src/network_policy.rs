@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 
 use k8s_openapi::api::networking::v1::{
     IPBlock, NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort,
@@ -67,7 +68,7 @@ impl PolicyMatch {
 
 /// The labels of a pod as `key=value,…`, which takes a fraction of the memory of a map.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct PodLabels(Option<Box<str>>);
+pub struct PodLabels(Option<Arc<str>>);
 
 impl PodLabels {
     pub(crate) const UNKNOWN: Self = Self(None);

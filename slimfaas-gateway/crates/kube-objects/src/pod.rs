@@ -138,7 +138,6 @@ impl PodFacts {
 
     fn read(object: &PodObject, spec: &PodSpec, container: &Container) -> Option<Self> {
         let uid = object.uid()?;
-        let namespace = object.namespace()?;
         let owner = owner(object)?;
         let status = object.status.clone().unwrap_or_default();
 
@@ -162,7 +161,7 @@ impl PodFacts {
         Some(Self {
             // Identity.
             uid: uid.into(),
-            namespace: namespace.into(),
+            namespace: Arc::clone(&owner.namespace),
             name: object.name_any().into(),
             owner,
             controller_hash: controller_hash(object),

@@ -33,7 +33,8 @@ pub struct ServiceFacts {
     /// Namespace of the Service.
     pub namespace: String,
     /// The labels of the selected pods; empty without a selector.
-    pub selector: BTreeMap<String, String>,
+    /// Most selectors have one or two labels, for which a B-tree would allocate room for eleven.
+    pub selector: Box<[(String, String)]>,
     /// The function in `SlimFaas/Service`, if the Service has no selector; or that of a wake
     /// Service.
     pub function: Option<FunctionId>,
@@ -110,7 +111,7 @@ impl ServiceFacts {
         Some(Self {
             uid: metadata.uid?.into(),
             namespace,
-            selector,
+            selector: selector.into_iter().collect(),
             function,
             is_wake_service,
             includes_unready_pods: spec.publish_not_ready_addresses == Some(true),
@@ -122,11 +123,17 @@ impl ServiceFacts {
 
     /// Returns the only pod of a StatefulSet that the Service selects, if it names one.
     pub fn selected_pod(&self, workload: &str) -> Option<Arc<str>> {
-        if let Some(name) = self.selector.get(POD_NAME_LABEL) {
-            return Some(name.as_str().into());
+        if let Some(name) = self.selected_value(POD_NAME_LABEL) {
+            return Some(name.into());
         }
-        let ordinal = self.selector.get(POD_INDEX_LABEL)?;
+        let ordinal = self.selected_value(POD_INDEX_LABEL)?;
         Some(format!("{workload}-{ordinal}").into())
+    }
+
+    /// Returns the value that the selector requires for a label.
+    pub(crate) fn selected_value(&self, label: &str) -> Option<&str> {
+        let (_, value) = self.selector.iter().find(|(key, _)| key == label)?;
+        Some(value)
     }
 
     /// Returns whether the Service selects pods of a workload, by its template's `labels` or those
@@ -167,11 +174,16 @@ fn read_traits(
     // A headless Service needs no ports.
     let ports = spec.ports.unwrap_or_default();
     let selector = spec.selector.unwrap_or_default();
+    let has_other_protocols = ports.iter().any(|port| !is_tcp(port.protocol.as_deref()));
+
+    // `collect` would reuse the allocation of the decoded ports, which is several times as large.
+    let mut tcp_ports = Vec::with_capacity(ports.len());
+    tcp_ports.extend(ports.into_iter().filter_map(read_tcp_port));
 
     ServiceTraits {
         name,
-        has_other_protocols: ports.iter().any(|port| !is_tcp(port.protocol.as_deref())),
-        ports: ports.into_iter().filter_map(read_tcp_port).collect(),
+        has_other_protocols,
+        ports: tcp_ports,
         addresses: cluster_ips.filter_map(|ip| ip.parse().ok()).collect(),
         is_headless: spec.cluster_ip.as_deref() == Some("None"),
         selects_one_pod: selector.contains_key(POD_NAME_LABEL)

@@ -235,9 +235,12 @@ impl Workload {
 
         // Any pod may get any role, so the other labels must show the workload.
         let mut without_roles = service.clone();
-        without_roles
+        without_roles.selector = service
             .selector
-            .retain(|key, _| !self.role_labels().contains(key));
+            .iter()
+            .filter(|(key, _)| !self.role_labels().contains(key))
+            .cloned()
+            .collect();
         without_roles.selects(&self.id, self.kind, &self.labels)
     }
 

@@ -469,7 +469,9 @@ impl Index {
         affected
     }
 
-    pub(crate) fn put_pod(&mut self, facts: PodFacts) -> Affected {
+    pub(crate) fn put_pod(&mut self, mut facts: PodFacts) -> Affected {
+        self.pods.share_strings(&mut facts);
+
         let owner = facts.owner.clone();
         let mesh = facts.mesh;
         let former = self.pods.get(&facts.uid);

@@ -179,7 +179,15 @@ impl PodCache {
     }
 
     /// Adds or replaces a pod.
-    pub(crate) fn put(&mut self, pod: Box<NodePod>) {
+    pub(crate) fn put(&mut self, mut pod: Box<NodePod>) {
+        // The pods of a workload or a node store its names once.
+        if let Some((owner, _)) = self.workloads.get_key_value(&pod.owner) {
+            pod.owner = owner.clone();
+        }
+        if let Some((node, _)) = self.nodes.get_key_value(&pod.node) {
+            pod.node = Arc::clone(node);
+        }
+
         let former = self.pods.remove(&pod.uid);
 
         // The new version is counted first, so that unchanged traits never seem to disappear.

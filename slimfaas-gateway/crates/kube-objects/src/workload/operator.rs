@@ -163,14 +163,15 @@ impl Workload {
     pub fn is_selected_by_role(&self, service: &ServiceFacts) -> bool {
         self.role_labels()
             .iter()
-            .any(|key| service.selector.contains_key(key))
+            .any(|key| service.selected_value(key).is_some())
     }
 
     /// Returns whether one of the workload's pods has each role by which a Service selects.
     pub fn has_selected_role(&self, pod: &PodFacts, service: &ServiceFacts) -> bool {
-        self.role_labels()
+        service
+            .selector
             .iter()
-            .filter_map(|key| service.selector.get_key_value(key))
+            .filter(|(key, _)| self.role_labels().contains(key))
             .all(|(key, value)| pod.labels.contains(key, value))
     }
 }

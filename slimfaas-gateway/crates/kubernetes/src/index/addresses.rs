@@ -192,7 +192,7 @@ impl AddressSources<'_> {
     ) -> Frontend {
         let ports = wake_service.wake_ports().collect();
         let facts = ServiceFacts {
-            selector: wake_service.selector,
+            selector: wake_service.selector.into_iter().collect(),
             ..existing.clone()
         };
         self.frontend(workload, route, &facts, ports)
@@ -256,7 +256,7 @@ fn wake_services(
     let for_all_pods = WakeService {
         function: workload.id.clone(),
         headless: headless.traits.name.clone(),
-        selector: headless.selector.clone(),
+        selector: headless.selector.iter().cloned().collect(),
         ports: ports.iter().map(|port| port.number).collect(),
         includes_unready_pods: headless.includes_unready_pods,
         ip_families: headless.ip_families.clone(),

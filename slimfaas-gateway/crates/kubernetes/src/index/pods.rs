@@ -68,6 +68,20 @@ impl PodIndex {
         self.by_uid.insert(uid, Box::new(pod));
     }
 
+    /// Lets a pod refer to the equal strings of another replica, so that they are stored once.
+    pub(super) fn share_strings(&self, pod: &mut PodFacts) {
+        let Some(replica) = self.owned_by(&pod.owner).next() else {
+            return;
+        };
+
+        let owner = replica.owner.clone();
+        if pod.labels == replica.labels {
+            pod.labels = replica.labels.clone();
+        }
+        pod.namespace = Arc::clone(&owner.namespace);
+        pod.owner = owner;
+    }
+
     pub(super) fn remove(&mut self, uid: &Uid) -> Option<TrackedPod> {
         self.by_ip.replace(self.get(uid), None);
         self.take(uid)

@@ -16,14 +16,6 @@ use crate::object::Uid;
 /// Maximum number of objects whose latest Event is kept; the oldest is evicted first.
 const EVENTS_MAX: usize = 1024;
 
-/// Parts of the `FailedMount` messages that mean a mistake in the manifest. Other mounts often
-/// succeed when retried.
-const MISSING_VOLUME_SOURCE: [&str; 3] = [
-    "\" not found",
-    "references non-existent",
-    "hostPath type check failed",
-];
-
 /// The expected behaviour of a container.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ContainerRole {
@@ -309,15 +301,23 @@ impl StartEvent {
     }
 }
 
+/// Returns whether a `FailedMount` message names a volume's source that does not exist. Other mounts
+/// often succeed when retried: a busy API server may not even find the pod that needs a token.
+fn lacks_volume_source(message: &str) -> bool {
+    let names_source = message.contains("secret \"") || message.contains("configmap \"");
+    (names_source && message.contains("\" not found"))
+        || message.contains("references non-existent")
+        || message.contains("hostPath type check failed")
+}
+
 fn event_severity(event: &Event) -> Option<FailureSeverity> {
-    let lacks_source = MISSING_VOLUME_SOURCE
-        .iter()
-        .any(|part| text(&event.message).contains(part));
+    // The kubelet retries, and a single failure may come from a cache that lags behind.
+    let is_repeated = event.count > Some(1);
 
     let severity = match text(&event.reason) {
         "FailedCreate" => Broken,
-        "FailedMount" if lacks_source => Broken,
-        "FailedCreatePodSandBox" if event.count > Some(1) => Broken,
+        "FailedMount" if is_repeated && lacks_volume_source(text(&event.message)) => Broken,
+        "FailedCreatePodSandBox" if is_repeated => Broken,
         "FailedMount"
         | "FailedAttachVolume"
         | "FailedMapVolume"
@@ -453,6 +453,30 @@ mod tests {
             (json!({"conditions": [gate]}), "ReadinessGatesNotReady"),
         ] {
             check_slow(Some("n"), status, expected);
+        }
+    }
+
+    #[test]
+    fn only_a_source_that_stays_missing_breaks_a_mount() {
+        for (cause, count, expected) in [
+            (r#"secret "keys" not found"#, 2, Broken),
+            (r#"configmap "settings" not found"#, 2, Broken),
+            (r#"configmap "kube-root-ca.crt" not found"#, 1, Delayed),
+            (
+                r#"failed to fetch token: pod "web-1" not found"#,
+                1,
+                Delayed,
+            ),
+            (
+                r#"failed to fetch token: pod "web-1" not found"#,
+                3,
+                Delayed,
+            ),
+        ] {
+            let message = format!(r#"MountVolume.SetUp failed for volume "data" : {cause}"#);
+            let event = json!({"reason": "FailedMount", "message": message, "count": count});
+
+            assert_eq!(event_severity(&decoded(&event)), Some(expected), "{cause}");
         }
     }
 

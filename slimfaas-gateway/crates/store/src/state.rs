@@ -444,8 +444,8 @@ mod tests {
     use crate::state::queue::command::Enqueue;
     use crate::state::queue::plan;
     use crate::state::queue::request::{AttemptEnd, LogPosition, PeerRun, Policy};
-    use crate::state::tables::tests::MemoryTables;
     use crate::test_util::cluster::budget;
+    use crate::test_util::tables::MemoryTables;
 
     const ME: PeerRun = PeerRun {
         node: 5,

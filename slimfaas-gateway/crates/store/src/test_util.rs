@@ -11,3 +11,5 @@
 pub mod bodies;
 pub mod cluster;
 pub mod disk;
+pub mod queue;
+pub mod tables;

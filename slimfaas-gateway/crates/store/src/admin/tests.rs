@@ -11,10 +11,10 @@ use crate::state::queue::call::{CallOptions, IdempotencyKey};
 use crate::state::queue::command::{Command, Enqueue, QueueQuota, ScheduledWork};
 use crate::state::queue::plan::queued_request;
 use crate::state::queue::request::{AttemptEnd, PeerRun, RequestPhase};
-use crate::state::tables::tests::MemoryTables;
 use crate::state::version::VERSION_MAX;
 use crate::test_util::bodies::{BYTES, BodiesCluster, WAIT, content, id, until};
 use crate::test_util::cluster as small;
+use crate::test_util::tables::MemoryTables;
 
 fn admin(cluster: &BodiesCluster, name: &str) -> StoreAdmin {
     StoreAdmin::new(

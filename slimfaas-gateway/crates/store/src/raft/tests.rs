@@ -35,11 +35,11 @@ use crate::state::queue::command::Command;
 use crate::state::queue::function::FunctionQueue;
 use crate::state::queue::request::PeerRun;
 use crate::state::snapshot::{SnapshotPosition, chunk_at};
-use crate::state::tables::tests::MemoryTables;
 use crate::state::tables::{StateTable, TableReader, Tables};
 use crate::state::version::VERSION_MAX;
 use crate::test_util::cluster::{StoreCluster, WAIT, budget, enqueue};
 use crate::test_util::disk::SimulatedDisk;
+use crate::test_util::tables::MemoryTables;
 use crate::tests::{SingleNode, padding};
 use crate::{DiskWriter, Effect, Effects, Storage, StorageBackend, StoreOptions};
 

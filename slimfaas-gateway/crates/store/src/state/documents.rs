@@ -126,7 +126,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::state::tables::tests::MemoryTables;
+    use crate::test_util::tables::MemoryTables;
 
     fn function(name: &str) -> FunctionId {
         FunctionId::new("default", name)

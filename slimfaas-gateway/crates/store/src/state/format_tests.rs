@@ -16,8 +16,8 @@ use crate::state::entry::{Batch, BatchReply, decode_entry, encode_entry};
 use crate::state::jobs::command::{self as job, JobCommand, NewRun, NewSchedule};
 use crate::state::queue::command::{Command, Enqueue, Limit, QueueQuota, Reply, ScheduledWork};
 use crate::state::queue::request::{AttemptEnd, LogPosition, PeerRun, Policy};
-use crate::state::tables::tests::MemoryTables;
 use crate::test_util::cluster::job_share;
+use crate::test_util::tables::MemoryTables;
 
 const ME: PeerRun = PeerRun {
     node: 0x0102_0304_0506_0708,

@@ -135,7 +135,7 @@ mod tests {
     use super::*;
     use crate::state::queue::request::{LogPosition, QueuedRequest};
     use crate::state::tables::Tables;
-    use crate::state::tables::tests::MemoryTables;
+    use crate::test_util::tables::MemoryTables;
 
     #[test]
     fn chunks_are_bounded_and_complete() {

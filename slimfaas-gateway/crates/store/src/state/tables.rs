@@ -287,6 +287,3 @@ pub(crate) fn unpair(key: &[u8]) -> Option<(u64, u64)> {
         u64::from_be_bytes(second.try_into().ok()?),
     ))
 }
-
-#[cfg(test)]
-pub(crate) mod tests;

@@ -5,8 +5,8 @@ use proptest::prelude::*;
 use super::*;
 use crate::state::ReplicatedState;
 use crate::state::queue::command::{Command, ScheduledWork};
-use crate::state::tables::tests::MemoryTables;
 use crate::test_util::cluster::job_share;
+use crate::test_util::tables::MemoryTables;
 
 const JOBS: [&str; 2] = ["a", "b"];
 const JOB_MAX: u32 = 3;

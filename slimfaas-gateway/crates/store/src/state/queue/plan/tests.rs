@@ -12,8 +12,8 @@ use super::*;
 use crate::state::queue::command::Assignment;
 use crate::state::queue::request::{LogPosition, PeerRun, Policy, ReadyClass};
 use crate::state::queue::retry::with_jitter;
-use crate::state::tables::tests::MemoryTables;
 use crate::state::tables::{Row, pair};
+use crate::test_util::tables::MemoryTables;
 
 /// The state machine with its tables, as a log drives it.
 #[derive(Default)]

@@ -35,9 +35,9 @@ pub struct Violation {
     pub problem: String,
 }
 
-type Verdict = Result<(), Violation>;
+pub(crate) type Verdict = Result<(), Violation>;
 
-fn violated(invariant: &'static str, problem: String) -> Verdict {
+pub(crate) fn violated(invariant: &'static str, problem: String) -> Verdict {
     Err(Violation { invariant, problem })
 }
 

@@ -22,6 +22,7 @@ pub mod network;
 pub mod node;
 pub mod oracle;
 pub mod planted;
+pub mod promise;
 pub mod rng;
 pub mod run;
 pub mod scaling;

@@ -12,7 +12,7 @@ use clap::Parser;
 use parking_lot::Mutex;
 use slimfaas_sim::faults::{Fault, Scenario};
 use slimfaas_sim::run::{Options, Outcome, Totals, run};
-use slimfaas_sim::{limits, scaling};
+use slimfaas_sim::{limits, promise, scaling};
 use tracing_subscriber::EnvFilter;
 
 /// Default number of seeds: about a minute on two cores in an optimized build.
@@ -55,6 +55,9 @@ struct Arguments {
     /// Simulate only concurrency limits across several gateways
     #[arg(long)]
     limits: bool,
+    /// Simulate only the queue's state machine, and check that each accepted call finishes once
+    #[arg(long)]
+    promise: bool,
     /// Print all events
     #[arg(long)]
     show: bool,
@@ -77,6 +80,8 @@ fn main() -> ExitCode {
 
     let failed = if arguments.limits {
         simulate_limits(arguments.seed_range())
+    } else if arguments.promise {
+        simulate_promise(&arguments)
     } else {
         simulate_store(arguments)
     };
@@ -99,9 +104,38 @@ fn simulate_limits(seeds: Range<u64>) -> u64 {
     failed
 }
 
-/// Makes the nodes' logs appear between the events.
-fn enable_logs() {
-    let filter = EnvFilter::from_default_env();
+/// Returns the number of seeds that failed.
+fn simulate_promise(arguments: &Arguments) -> u64 {
+    if arguments.show {
+        enable_logs(EnvFilter::new("debug"));
+    }
+
+    let mut failed = 0;
+    let mut totals = promise::PromiseTotals::new();
+    for seed in arguments.seed_range() {
+        let problem = match std::panic::catch_unwind(|| promise::run(seed, None)) {
+            Ok(Ok(counts)) => {
+                for (situation, count) in counts {
+                    *totals.entry(situation).or_default() += count;
+                }
+                continue;
+            }
+            Ok(Err(violation)) => format!("{}: {}", violation.invariant, violation.problem),
+            Err(_printed) => "panicked".to_owned(),
+        };
+        print_line(&format!(
+            "seed {seed}: {problem}\n  {REPRODUCE} {seed} --promise"
+        ));
+        failed += 1;
+    }
+
+    let seeds = arguments.seed_range().count();
+    print_line(&format!("{seeds} seeds, {failed} failed: {totals:?}"));
+    failed
+}
+
+/// Makes the logs appear between the events.
+fn enable_logs(filter: EnvFilter) {
     tracing_subscriber::fmt()
         .with_env_filter(filter)
         .without_time()
@@ -112,7 +146,7 @@ fn enable_logs() {
 /// Returns the number of seeds that failed.
 fn simulate_store(arguments: Arguments) -> u64 {
     if arguments.show {
-        enable_logs();
+        enable_logs(EnvFilter::from_default_env());
     }
 
     let range = arguments.seed_range();

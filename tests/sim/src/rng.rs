@@ -29,6 +29,11 @@ impl SharedRng {
         self.sample(|rng| rng.gen_range(range))
     }
 
+    /// Picks an index of a slice of this length, which is not zero.
+    pub fn index(&self, length: usize) -> usize {
+        self.sample(|rng| rng.gen_range(0..length))
+    }
+
     pub fn one_of<'a, T>(&self, among: &'a [T]) -> Option<&'a T> {
         let last = among.len().checked_sub(1)?;
         Some(&among[self.sample(|rng| rng.gen_range(0..=last))])

@@ -6,6 +6,7 @@ mod simulation {
     mod disks;
     mod limits;
     mod planted;
+    mod promise;
     mod scaling;
     mod switches;
     mod trace;

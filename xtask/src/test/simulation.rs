@@ -21,6 +21,7 @@ pub(super) const BINARIES: [&str; 4] = ["--bin", CLUSTERS, "--bin", GROUPS];
 pub(super) fn short(step: &Step) -> Result<()> {
     // Every fourth seed has keyed, ordered and delayed calls.
     simulate(step, CLUSTERS, 4..=5)?;
+    simulate_promise(step, 1..=50)?;
     simulate(step, GROUPS, 1..=20)
 }
 
@@ -41,12 +42,14 @@ pub(super) fn long(step: &Step) -> Result<()> {
 
     step.check(build.build(&BINARIES).args(OPTIMIZATIONS))?;
     simulate(step, CLUSTERS, 6..=80)?;
+    simulate_promise(step, 51..=2000)?;
     simulate(step, GROUPS, 21..=120)
 }
 
 pub(super) fn soak(step: &Step) -> Result<()> {
     const SEEDS: &str = "--seeds=2000";
     step.check(of_clusters().arg(SEEDS))?;
+    step.check(of_clusters().args(["--promise", "--seeds=100000"]))?;
     step.check(of_groups().arg(SEEDS))
 }
 
@@ -62,8 +65,17 @@ pub(crate) fn of_groups() -> Command {
 }
 
 fn simulate(step: &Step, binary: &str, seeds: RangeInclusive<u32>) -> Result<()> {
+    step.check(&mut with_seeds(binary, seeds))
+}
+
+/// Simulates only the queue's state machine. A seed takes less than 0.1 seconds of CPU time.
+fn simulate_promise(step: &Step, seeds: RangeInclusive<u32>) -> Result<()> {
+    step.check(with_seeds(CLUSTERS, seeds).arg("--promise"))
+}
+
+fn with_seeds(binary: &str, seeds: RangeInclusive<u32>) -> Command {
     let mut command = Command::new(debug_build::binary(binary));
     command.arg(format!("--seed={}", seeds.start()));
     command.arg(format!("--seeds={}", seeds.count()));
-    step.check(&mut command)
+    command
 }

@@ -22,6 +22,7 @@ pub mod metrics;
 pub mod nodes;
 mod ports;
 pub mod process;
+pub mod queue;
 pub mod random;
 pub mod report;
 pub mod require;

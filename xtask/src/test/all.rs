@@ -37,7 +37,7 @@ pub(super) enum TestPart {
     Proxy,
     /// Real browsers, web applications, Prometheus, Docker Compose, and other kernels
     Ecosystem,
-    /// Crashes, partitions and disk faults, for the store and the Kafka connector
+    /// Crashes, partitions, disk faults, outages and full queues, for the store and the Kafka connector
     Durability,
     /// The end-to-end tests on a Kubernetes cluster
     Cluster,
@@ -86,7 +86,7 @@ impl TestPart {
                 ];
                 self.run_suites(steps, runner, &suites);
             }
-            Self::Durability => self.run_suites(steps, runner, &["crash", "kafka"]),
+            Self::Durability => self.run_suites(steps, runner, &["crash", "kafka", "queue"]),
             Self::Cluster => self.run_suites(steps, runner, &[E2E]),
         }
     }

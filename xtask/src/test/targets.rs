@@ -22,6 +22,7 @@ pub(super) const SUITES: &[&str] = &[
     "kafka",
     "hostile",
     "crash",
+    "queue",
     KERNEL,
     E2E,
 ];

@@ -14,7 +14,7 @@ use super::super::client::{self, Answer};
 use super::super::gateway::Gateway;
 use super::{
     Producer, administer, annotations, assert_full, change, dead_letters_at_end, fixed, is_repeat,
-    number_of, status, wait_for_queue,
+    number_of, reconfigure, status, wait_for_queue,
 };
 
 /// A client's share of the queue holds 23 bodies of this size.
@@ -136,6 +136,25 @@ fn calls_that_timed_out_succeed_after_a_replay() -> Result<()> {
             std::thread::sleep(Duration::from_secs(3600));
         }
     })
+}
+
+#[test]
+fn a_replay_has_the_present_timeout() -> Result<()> {
+    let backend = Backend::start(|_| {
+        std::thread::sleep(Duration::from_secs(6));
+        ok("done")
+    })?;
+    let dir = Scratch::new("store")?;
+    let with_timeout =
+        |secs: u64| annotations(&json!({"HttpTimeout": secs, "TimeoutRetries": [1]}));
+    let mut gateway = start_small(&backend, &dir, &with_timeout(1))?;
+    Producer::connect(&gateway, 1)?.send_all("call", 1)?;
+    assert_eq!(dead_letters_at_end(&gateway)?, 1);
+
+    reconfigure(&mut gateway, &backend, &with_timeout(60))?;
+    assert_eq!(dead_letters_at_end(&gateway)?, 1);
+    change(&gateway, "POST", "f/dead-letters/replay")?;
+    gateway.wait_for_metric("slimfaas_async_succeeded_total", &[], 1)
 }
 
 #[test]

@@ -41,7 +41,11 @@ fn an_outage_costs_each_call_two_attempts_also_across_a_restart() -> Result<()> 
     let mut gateway = fixed(&backend, &dir, &settings)?.start_ready()?;
 
     let began = Instant::now();
-    Producer::connect(&gateway, 1)?.send_all("call", CALLS)?;
+    // All clients share the budget.
+    for client in 1..=CALLS {
+        let mut producer = Producer::connect(&gateway, client.try_into()?)?;
+        assert_eq!(producer.send_keyed(&client.to_string(), 0)?.status, 202);
+    }
     backend.wait_for_requests(2 * CALLS + TOKENS)?;
     wait_until("the metric", LIMIT, || {
         Ok(gateway.metric(POSTPONED, &[r#"function="f""#])? >= 90)
@@ -92,10 +96,10 @@ fn only_bad_calls_are_dead_letters_after_the_time_of_the_budget() -> Result<()> 
 }
 
 #[test]
-fn a_client_with_bad_calls_uses_neither_the_room_nor_the_budget_of_another() -> Result<()> {
+fn a_client_with_bad_calls_takes_neither_the_room_nor_the_first_retries_of_another() -> Result<()> {
     let backend = Backend::start(|request| {
-        let is_last_try = request.header("slimfaas-try-number") == Some("3");
-        if request.target().starts_with("/good") && is_last_try {
+        let is_retry = request.header("slimfaas-try-number") == Some("2");
+        if request.target().starts_with("/good") && is_retry {
             ok("done")
         } else {
             status(503)

@@ -11,10 +11,11 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use slimfaas_tests::nodes::PeerGroup;
 use slimfaas_tests::process::Scratch;
+use slimfaas_tests::queue::kill_leader;
 use slimfaas_tests::report;
-use slimfaas_tests::wait::{Wait, eventually};
+use slimfaas_tests::wait::Wait;
 
-use super::super::gateway::{Fixed, Gateway};
+use super::super::gateway::Fixed;
 use super::super::nodes::wait_voters;
 use super::simulated::{Call, Fault, SimulatedFunction, batch};
 use super::{LIMIT, annotations, is_full_scale, storing};
@@ -215,21 +216,6 @@ fn run_all(
 
     report::line(TABLE_HEAD);
     concurrently(trials, |trial| trial.run(gateways), meanwhile)
-}
-
-fn kill_leader(gateways: &mut Vec<Gateway>) -> Result<()> {
-    let leader = eventually("a leader", LIMIT, || {
-        for (index, gateway) in gateways.iter().enumerate() {
-            if gateway.metric("slimfaas_store_leads", &[])? == 1 {
-                return Ok(Some(index));
-            }
-        }
-        Ok(None)
-    })?;
-
-    // Dropping a gateway sends SIGKILL.
-    drop(gateways.remove(leader));
-    Ok(())
 }
 
 #[test]

@@ -14,13 +14,9 @@ mod world;
 
 pub use self::oracle::PromiseTotals;
 pub use self::planted::QueueBug;
-use self::population::{DAY_MS, FAULTS_MS, HOUR_MS};
+use self::population::{DAY_MS, FAULTS_MS};
 use self::world::QueueWorld;
 use crate::invariants::Violation;
-
-/// Time in which a queue must come to rest. A call and its callback may each be postponed for an
-/// hour. Results are kept for much longer, so that their expiry cannot hide a stall.
-const SETTLE_MS: u64 = 3 * HOUR_MS;
 
 /// Simulates one seed. Each command is logged at the level `DEBUG`.
 ///
@@ -33,16 +29,16 @@ pub fn run(seed: u64, bug: Option<QueueBug>) -> Result<PromiseTotals, Violation>
 
     // Some clients do not read their results yet, which must not hold up the others.
     world.repair_functions()?;
-    world.run_for(SETTLE_MS)?;
+    world.settle()?;
     world.oracle.check_waits(&world.store)?;
 
-    // Dead letters stay, and so do limits that were lowered.
-    world.read_all_results();
-    world.run_for(SETTLE_MS)?;
+    // Dead calls stay, and so do limits that were lowered.
+    world.read_all_results()?;
+    world.settle()?;
     world.oracle.check_drained(&world.store)?;
 
     world.fix_and_replay_all()?;
-    world.run_for(SETTLE_MS)?;
+    world.settle()?;
     world.oracle.check_all_succeeded(&world.store)?;
 
     world.run_for(2 * DAY_MS)?;

@@ -216,13 +216,18 @@ impl PromiseOracle {
 impl PromiseOracle {
     /// Checks that each unfinished call has a reason to wait.
     pub(super) fn check_waits(&mut self, store: &QueueMachine) -> Verdict {
-        let with_unread_results: BTreeSet<usize> = self
+        let mut with_unread_results: BTreeSet<usize> = self
             .calls
             .values()
             .filter(|call| call.result == ResultProgress::Unread)
             .filter(|call| store.result(call.plan.number.id()).is_some())
             .map(|call| call.plan.producer)
             .collect();
+        for (id, _) in store.requests() {
+            if CallNumber::is_callback(id) {
+                with_unread_results.insert(self.calls[&CallNumber::of(id)].plan.producer);
+            }
+        }
 
         for (id, queued) in unfinished(store) {
             // The first call with its ordering key is checked instead.

@@ -25,6 +25,13 @@ const INACTIVITY_MS: u64 = 10_000;
 /// Duration of an attempt that the function answers without working.
 const ANSWER_MS: u64 = 5;
 
+/// Time in which a queue must come to rest. A call and its callback may each be postponed for an
+/// hour. Results are kept for much longer, so that their expiry cannot hide a stall.
+const SETTLE_MS: u64 = 3 * HOUR_MS;
+
+/// Time without an event after which a queue is at rest, unless a call waits for a timer.
+const REST_MS: u64 = 30_000;
+
 /// Far more steps than any phase needs. A queue that takes them is in a livelock.
 const STEPS_MAX: u32 = 100_000;
 
@@ -178,6 +185,25 @@ impl QueueWorld {
         )
     }
 
+    /// Runs until the queue is at rest, or should be.
+    pub(super) fn settle(&mut self) -> Verdict {
+        for _ in 0..SETTLE_MS / REST_MS {
+            let was_idle = self.is_idle();
+            let events_before = self.events_scheduled;
+            self.run_for(REST_MS)?;
+            if was_idle && self.events_scheduled == events_before {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn is_idle(&self) -> bool {
+        let mut queues = self.store.queues();
+        self.agenda.is_empty()
+            && queues.all(|queue| queue.pending() == queue.ready && queue.retained.delayed == 0)
+    }
+
     fn handle(&mut self, event: QueueEvent) -> Verdict {
         match event {
             QueueEvent::Send(producer) => self.send(producer),
@@ -299,8 +325,9 @@ impl QueueWorld {
         self.propose(Command::ResultRead(number.id()))
     }
 
-    /// Makes the clients that poll read each present and future result.
-    pub(super) fn read_all_results(&mut self) {
+    /// Makes the clients that poll read each present and future result. The others get theirs by a
+    /// replay of the callbacks that have failed.
+    pub(super) fn read_all_results(&mut self) -> Verdict {
         for producer in &mut self.producers {
             if matches!(
                 producer.collection,
@@ -314,6 +341,7 @@ impl QueueWorld {
         for number in numbers {
             self.schedule_read(number);
         }
+        self.replay(CallNumber::is_callback)
     }
 
     fn any_call(&self) -> Option<CallNumber> {
@@ -561,7 +589,7 @@ impl QueueWorld {
             QueueFault::Crash => self.crash(),
             QueueFault::Cancel => self.cancel(),
             QueueFault::RepeatKey => self.repeat_key(),
-            QueueFault::Replay => self.replay_all(),
+            QueueFault::Replay => self.replay(|_| true),
         }
     }
 
@@ -577,9 +605,9 @@ impl QueueWorld {
         self.propose(Command::PeerUp(self.gateways[index]))
     }
 
-    fn replay_all(&mut self) -> Verdict {
+    fn replay(&mut self, is_selected: fn(RequestId) -> bool) -> Verdict {
         for (id, queued) in self.store.requests() {
-            if is_dead(&queued) {
+            if is_dead(&queued) && is_selected(id) {
                 self.oracle.replayed(id);
                 self.propose(Command::Replay(id))?;
             }
@@ -611,6 +639,6 @@ impl QueueWorld {
         for call in self.oracle.calls.values_mut() {
             call.plan.bad_status = None;
         }
-        self.replay_all()
+        self.replay(|_| true)
     }
 }

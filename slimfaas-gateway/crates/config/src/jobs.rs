@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use serde::Deserialize;
 use serde_json::Value;
+use slimfaas_model::access::callback::CallbackUrl;
 use slimfaas_model::access::visibility::Visibility;
 use slimfaas_model::job::{
     ConfiguredSchedule, DEFAULT_JOB, ENVIRONMENTS_WHITELIST, EnvVar, JobSpec, Resources,
@@ -26,6 +27,8 @@ pub(crate) const KEY: &str = "SLIMFAAS_JOBS_CONFIGURATION";
 /// Marks a suspended CronJob, or a job of a local manifest.
 pub const JOB: &str = "SlimFaas/Job";
 const WHITELIST: &str = "SlimFaas/JobImagesWhitelist";
+/// The annotation that lists the URLs to which a run may report its end.
+pub const CALLBACK_URLS: &str = "SlimFaas/CallbackUrls";
 const VISIBILITY: &str = "SlimFaas/DefaultVisibility";
 const CONCURRENCY: &str = "SlimFaas/NumberParallelJob";
 /// The annotation that lists the workloads that must be ready before a run starts.
@@ -33,9 +36,10 @@ pub const DEPENDS_ON: &str = "SlimFaas/DependsOn";
 pub(crate) const SCHEDULES: &str = "SlimFaas/Schedules";
 
 /// The annotations that [`annotate`] reads, in that order.
-const ANNOTATIONS: [&str; 6] = [
+const ANNOTATIONS: [&str; 7] = [
     WHITELIST,
     ENVIRONMENTS_WHITELIST,
+    CALLBACK_URLS,
     VISIBILITY,
     CONCURRENCY,
     DEPENDS_ON,
@@ -93,6 +97,7 @@ struct ConfiguredJob {
     depends_on: Option<Vec<String>>,
     environments: Option<Vec<EnvVar>>,
     environments_whitelist: Option<Vec<String>>,
+    callback_urls: Option<Vec<String>>,
     backoff_limit: Option<u32>,
     visibility: Option<String>,
     number_parallel_job: Option<u32>,
@@ -104,13 +109,14 @@ struct ConfiguredJob {
     unknown: BTreeMap<String, Value>,
 }
 
-const ENTRY_FIELDS: [&str; 12] = [
+const ENTRY_FIELDS: [&str; 13] = [
     "Image",
     "ImagesWhitelist",
     "Resources",
     "DependsOn",
     "Environments",
     "EnvironmentsWhitelist",
+    "CallbackUrls",
     "BackoffLimit",
     "Visibility",
     "NumberParallelJob",
@@ -196,6 +202,8 @@ pub fn parse(text: &str) -> Result<(JobsConfiguration, Vec<Problem>), JobsConfig
         .collect();
     // With dynamic jobs, any undefined name runs with the defaults.
     let dynamic = if document.allow_dynamic_job {
+        // Each job has its own queue of callbacks, and callers can invent any number of these jobs.
+        defaults.callback_urls.clear();
         Some(Arc::new(defaults))
     } else {
         None
@@ -289,6 +297,11 @@ impl ConfiguredJob {
             warnings.push(Problem::new(KEY, message));
         }
 
+        let callback_urls = match &self.callback_urls {
+            Some(listed) => callback_prefixes(KEY, listed, warnings),
+            None => defaults.callback_urls,
+        };
+
         Ok(JobSpec {
             image: self.image.unwrap_or(defaults.image),
             images_whitelist: self.images_whitelist.unwrap_or(defaults.images_whitelist),
@@ -296,6 +309,7 @@ impl ConfiguredJob {
             depends_on: self.depends_on.unwrap_or(defaults.depends_on),
             environments: self.environments.unwrap_or(defaults.environments),
             environments_whitelist,
+            callback_urls,
             // The command is the image's entry point, which the configuration does not show.
             last_option: None,
             backoff_limit: self.backoff_limit.unwrap_or(defaults.backoff_limit),
@@ -307,6 +321,26 @@ impl ConfiguredJob {
             schedules: Vec::new(),
         })
     }
+}
+
+/// Parses callback prefixes. A problem does not quote its entry, since a URL may contain a secret.
+fn callback_prefixes(
+    key: &str,
+    listed: &[String],
+    problems: &mut Vec<Problem>,
+) -> Vec<CallbackUrl> {
+    let prefixes: Vec<_> = listed
+        .iter()
+        .filter_map(|entry| CallbackUrl::parse_prefix(entry))
+        .collect();
+    if prefixes.len() < listed.len() {
+        let message = format!(
+            "a callback URL is skipped; allowed: {}",
+            CallbackUrl::PREFIX_SYNTAX
+        );
+        problems.push(Problem::new(key, message));
+    }
+    prefixes
 }
 
 /// Returns the valid variable names, and the invalid ones, which may be meant as patterns.
@@ -422,6 +456,9 @@ pub fn annotate(
     }
     if let Some(text) = texts.get(ENVIRONMENTS_WHITELIST) {
         read_environments_whitelist(spec, text, &mut problems);
+    }
+    if let Some(text) = texts.get(CALLBACK_URLS) {
+        spec.callback_urls = callback_prefixes(CALLBACK_URLS, &list(text), &mut problems);
     }
     if let Some(text) = texts.get(VISIBILITY) {
         read_visibility(spec, text, &mut problems);
@@ -679,5 +716,19 @@ mod tests {
         let mut kept = spec.clone();
         assert_eq!(annotate("job", &mut kept, &wrong).len(), 4);
         assert_eq!(kept, spec);
+    }
+
+    #[test]
+    fn only_named_jobs_have_callback_urls_and_invalid_ones_are_skipped() {
+        let text = r#"{"AllowDynamicJob": true, "Configurations": {"report": {},
+            "Default": {"CallbackUrls": ["/function/notify", "https://user:secret@a.test"]}}}"#;
+
+        let (configuration, warnings) = parse(text).unwrap();
+
+        let notify = CallbackUrl::parse("/function/notify").unwrap();
+        assert_eq!(configuration.jobs["report"].callback_urls, [notify]);
+        assert!(configuration.dynamic.unwrap().callback_urls.is_empty());
+        assert_eq!(warnings.len(), 1);
+        assert!(!warnings[0].message.contains("secret"));
     }
 }

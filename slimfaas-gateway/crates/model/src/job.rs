@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::access::callback::CallbackUrl;
 use crate::access::visibility::Visibility;
 use crate::time::cron::ConcurrencyPolicy;
 
@@ -29,6 +30,8 @@ pub struct JobSpec {
     pub environments: Vec<EnvVar>,
     /// Names of variables that external callers may set.
     pub environments_whitelist: Vec<String>,
+    /// Prefixes of the URLs to which a run may report its end.
+    pub callback_urls: Vec<CallbackUrl>,
     /// The command's last word if it is an option, such as the `-c` of `sh -c`: a run's first
     /// argument would be its value.
     pub last_option: Option<String>,
@@ -64,6 +67,7 @@ impl Default for JobSpec {
             depends_on: Vec::new(),
             environments: Vec::new(),
             environments_whitelist: Vec::new(),
+            callback_urls: Vec::new(),
             last_option: None,
             backoff_limit: 1,
             visibility: Visibility::Private,

@@ -80,18 +80,9 @@ fn external_option(entry: &str) -> Option<ExternalOption> {
 }
 
 pub(super) fn callback_urls(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
-    let allowed =
-        "a prefix such as https://example.com/hooks or /function/notify, without user, query and *";
-    draft.spec.durable.callback_urls = short_url_list(draft, from, allowed, callback_prefix);
-}
-
-fn callback_prefix(entry: &str) -> Option<CallbackUrl> {
-    if entry.contains(['?', '*']) {
-        return None;
-    }
-
-    let names_function = entry.starts_with("/function/") || entry.starts_with("/async-function/");
-    CallbackUrl::parse(entry).filter(|url| url.origin.is_some() || names_function)
+    let allowed = CallbackUrl::PREFIX_SYNTAX;
+    draft.spec.durable.callback_urls =
+        short_url_list(draft, from, allowed, CallbackUrl::parse_prefix);
 }
 
 pub(super) fn schedules(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {

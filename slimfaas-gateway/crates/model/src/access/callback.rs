@@ -29,6 +29,21 @@ pub struct CallbackUrl {
 }
 
 impl CallbackUrl {
+    /// The valid inputs of [`Self::parse_prefix`], as messages describe them.
+    pub const PREFIX_SYNTAX: &str =
+        "a prefix such as https://example.com/hooks or /function/notify, without user, query and *";
+
+    /// Parses an entry of `SlimFaas/CallbackUrls`.
+    pub fn parse_prefix(entry: &str) -> Option<Self> {
+        if entry.contains(['?', '*']) {
+            return None;
+        }
+
+        let names_function =
+            entry.starts_with("/function/") || entry.starts_with("/async-function/");
+        Self::parse(entry).filter(|url| url.origin.is_some() || names_function)
+    }
+
     /// Parses a URL without user information and fragment.
     pub fn parse(text: &str) -> Option<Self> {
         if text.len() > URL_BYTES_MAX || !text.is_ascii() || text.contains(['#', '\\']) {

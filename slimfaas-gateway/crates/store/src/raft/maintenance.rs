@@ -7,11 +7,10 @@ use std::time::Duration;
 
 use openraft::Raft;
 use openraft::error::Fatal;
-use slimfaas_platform::clock::{self, Instant};
+use slimfaas_platform::clock::Instant;
 use tokio::sync::watch;
 
 use super::proposer::StoreContext;
-use super::shared::StoreShared;
 use super::types::{LogId, Types};
 use crate::state::queue::command::{Command, Reply};
 use crate::state::queue::request::PeerRun;
@@ -129,22 +128,29 @@ async fn propose_due(
 
 /// Declares processes dead that are silent or make no progress in the log, if this node leads.
 pub(super) async fn detect_dead_peers(context: StoreContext) {
-    let mut detector = None;
+    let mut observed = BTreeMap::<PeerRun, PeerLiveness>::new();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
+        // Followers do not call each other, so silence counts only while this node leads.
         if !context.is_leader() {
-            detector = None;
+            observed.clear();
             continue;
         }
 
-        let now = clock::now();
         let peers = context.shared.peers.borrow().clone();
-        let detector = detector.get_or_insert_with(|| FailureDetector::new(now));
-        detector.record_progress(&context.shared, &peers, now);
+        let reports = context.shared.peer_reports();
+        let committed = context.shared.committed().map_or(0, |last| last.index);
+        observed.retain(|run, _| peers.contains(run));
 
         for &run in peers.iter().filter(|run| run.node != context.links.node) {
-            let last_seen = context.links.last_seen(run.node);
-            if detector.is_dead(run, last_seen, now) {
+            let lagging_at = reports
+                .iter()
+                .find(|report| report.node == run.node && report.applied < committed)
+                .map(|report| report.applied);
+
+            let peer = observed.entry(run).or_default();
+            peer.record_poll(context.links.last_seen(run.node), lagging_at);
+            if peer.silent_for >= SILENCE_MAX || peer.stuck_for >= STUCK_MAX {
                 declare_dead(&context, run).await;
             }
         }
@@ -162,56 +168,34 @@ async fn declare_dead(context: &StoreContext, run: PeerRun) {
         .await;
 }
 
-/// A leader's observations of the registered processes.
-struct FailureDetector {
-    leading_since: Instant,
-    /// The processes that lack committed entries.
-    lagging: BTreeMap<PeerRun, Lag>,
+/// A leader's observations of a registered process.
+///
+/// Each poll counts as one [`POLL_INTERVAL`], however late it is. A leader that was suspended could
+/// not hear its peers, and reassigning their deliveries would run those calls twice.
+#[derive(Default)]
+struct PeerLiveness {
+    last_seen: Option<Instant>,
+    silent_for: Duration,
+    /// The last entry that the process has applied, if it lacks committed ones.
+    lagging_at: Option<u64>,
+    stuck_for: Duration,
 }
 
-/// The last entry that a process has applied, and since when.
-struct Lag {
-    applied: u64,
-    since: Instant,
-}
-
-impl FailureDetector {
-    fn new(now: Instant) -> Self {
-        Self {
-            leading_since: now,
-            lagging: BTreeMap::new(),
+impl PeerLiveness {
+    fn record_poll(&mut self, last_seen: Option<Instant>, lagging_at: Option<u64>) {
+        if last_seen == self.last_seen {
+            self.silent_for += POLL_INTERVAL;
+        } else {
+            self.last_seen = last_seen;
+            self.silent_for = Duration::ZERO;
         }
-    }
 
-    fn record_progress(&mut self, shared: &StoreShared, peers: &[PeerRun], now: Instant) {
-        let reports = shared.peer_reports();
-        let committed = shared.committed().map_or(0, |last| last.index);
-        let previous = std::mem::take(&mut self.lagging);
-
-        for run in peers {
-            let report = reports
-                .iter()
-                .find(|report| report.node == run.node && report.applied < committed);
-            let Some(report) = report else { continue };
-
-            let applied = report.applied;
-            let since = match previous.get(run) {
-                Some(lag) if lag.applied == applied => lag.since,
-                _ => now,
-            };
-            self.lagging.insert(*run, Lag { applied, since });
+        if lagging_at.is_some() && lagging_at == self.lagging_at {
+            self.stuck_for += POLL_INTERVAL;
+        } else {
+            self.lagging_at = lagging_at;
+            self.stuck_for = Duration::ZERO;
         }
-    }
-
-    fn is_dead(&self, run: PeerRun, last_seen: Option<Instant>, now: Instant) -> bool {
-        // Followers do not call each other, so silence counts only while this node leads.
-        let silent_since =
-            last_seen.map_or(self.leading_since, |seen| seen.max(self.leading_since));
-        let is_silent = now >= silent_since + SILENCE_MAX;
-
-        let lag = self.lagging.get(&run);
-        let is_stuck = lag.is_some_and(|lag| now >= lag.since + STUCK_MAX);
-        is_silent || is_stuck
     }
 }
 

@@ -172,3 +172,23 @@ async fn one_of_two_voters_leaves_although_its_peer_is_away_for_a_moment() {
 
     cluster.until_voters(1).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_does_not_count_its_own_pause_as_silence_of_its_peers() {
+    let (cluster, _faults) = start(&["a", "b", "c"], Vec::new()).await;
+    let leader = cluster.leader().await;
+    let registered = cluster.store(&leader).inner.shared.peers.subscribe();
+    assert_eq!(registered.borrow().len(), 3);
+
+    // No task runs during the jump, and the first answers arrive after the leader's overdue poll.
+    cluster.cut(&leader, true);
+    tokio::time::advance(Duration::from_secs(15)).await;
+    tokio::time::sleep(Duration::from_millis(10)).await;
+    cluster.net.heal();
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    assert!(!registered.has_changed().unwrap());
+
+    cluster.cut(if leader == "a" { "b" } else { "a" }, true);
+    tokio::time::sleep(Duration::from_secs(4)).await;
+    assert_eq!(registered.borrow().len(), 2, "real silence still counts");
+}

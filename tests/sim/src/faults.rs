@@ -116,9 +116,7 @@ impl Faults {
         if !world.is_healthy() {
             self.settled = None;
         } else if self.settled.is_none() {
-            let last_logs = world
-                .nodes()
-                .map(|node| node.store.role().borrow().last_log);
+            let last_logs = world.nodes().map(|node| node.store.status().last_log);
             self.settled = Some(Settled {
                 since: world.now_ms,
                 last_log: last_logs.max().unwrap_or(0),
@@ -137,7 +135,7 @@ impl Faults {
 
         world
             .nodes()
-            .all(|node| node.store.role().borrow().last_applied >= settled.last_log)
+            .all(|node| node.store.status().applied >= settled.last_log)
     }
 
     /// Injects a fault, unless no node is running. Without a leader, faults that target it hit a

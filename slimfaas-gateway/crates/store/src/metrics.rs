@@ -45,7 +45,7 @@ fn register_raft(instruments: &Instruments, store: &Store) {
         .value(
             "slimfaas_store_applied_index",
             "Last entry applied.",
-            |store| store.role().borrow().last_applied,
+            |store| store.status().applied,
         )
         .gauge(
             "slimfaas_store_lag_entries",

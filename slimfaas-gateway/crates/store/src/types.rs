@@ -62,7 +62,7 @@ pub struct AssignedRequest {
     pub request: Bytes,
 }
 
-/// This node's Raft role and progress.
+/// This node's Raft role.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Role {
     /// True if this node is the leader.
@@ -71,10 +71,6 @@ pub struct Role {
     pub leader: Option<Arc<str>>,
     /// Current Raft term.
     pub term: u64,
-    /// Index of the last entry in this node's log.
-    pub last_log: u64,
-    /// Index of the last entry that this node has applied.
-    pub last_applied: u64,
     /// Number of voters in the membership that this node knows.
     pub voters: usize,
     /// True if this node is a voter. A node that has lost its disk does not vote until it has

@@ -226,7 +226,7 @@ async fn read<T: Send + 'static>(
     let store = api.store.clone().ok_or(Rejection::QueueUnavailable)?;
     catch_up(&store).await?;
 
-    let revision = store.role().borrow().last_applied;
+    let revision = store.status().applied;
     let reader = DeadLetterReader {
         store,
         view: Arc::clone(&api.registry.view()),

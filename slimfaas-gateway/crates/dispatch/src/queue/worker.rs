@@ -62,7 +62,7 @@ const WITHOUT_BODY_PAUSE: Duration = Duration::from_secs(1);
 
 /// Minimum time between two updates of the functions' demand; a busy log changes thousands of times
 /// a second.
-const UPDATE_SPACING: Duration = Duration::from_millis(2);
+const UPDATE_SPACING: Duration = Duration::from_millis(10);
 
 /// Functions with queued requests are marked as called this often. Peers learn of calls without the
 /// log, so the gateway that scales keeps these functions awake even if its own store is
@@ -132,7 +132,7 @@ struct CapacityProposal {
 
 /// The sources of the changes after which demand and slots must be updated.
 struct DemandWatches {
-    applied: watch::Receiver<Option<u64>>,
+    queues: watch::Receiver<()>,
     role: watch::Receiver<Role>,
     functions: watch::Receiver<u64>,
 }
@@ -142,7 +142,7 @@ impl DemandWatches {
     async fn changed(&mut self) -> Result<(), watch::error::RecvError> {
         tokio::select! {
             biased;
-            changed = self.applied.changed() => changed,
+            changed = self.queues.changed() => changed,
             changed = self.role.changed() => changed,
             changed = self.functions.changed() => changed,
         }
@@ -364,7 +364,7 @@ impl QueueWorker {
         mut shutdown: drain::Watch,
     ) {
         let mut demand_watches = DemandWatches {
-            applied: self.store.applied(),
+            queues: self.store.queue_changes(),
             role: self.store.role(),
             functions: self.registry.changes(),
         };

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use openraft::metrics::RaftServerMetrics;
-use openraft::{Config, LogIdOptionExt, Raft, RaftMetrics, ServerState, SnapshotPolicy};
+use openraft::{Config, LogIdOptionExt, Raft, ServerState, SnapshotPolicy};
 use slimfaas_model::time::duration::millis;
 use slimfaas_platform::clock::{self, Instant};
 use slimfaas_platform::workers::{WorkerFailure, Workers, send_if_changed, wait_or_pending};
@@ -542,7 +542,7 @@ async fn publish_role(context: StoreContext) {
         shared,
         ..
     } = context;
-    let mut metrics = raft.metrics();
+    let mut metrics = raft.server_metrics();
     let mut problems = shared.health.problems.subscribe();
 
     loop {
@@ -557,7 +557,7 @@ async fn publish_role(context: StoreContext) {
     }
 }
 
-fn role_of(me: u64, metrics: &RaftMetrics<u64, RaftMember>, shared: &StoreShared) -> Role {
+fn role_of(me: u64, metrics: &RaftServerMetrics<u64, RaftMember>, shared: &StoreShared) -> Role {
     // Raft does not learn of another leader while it waits for the disk, or is cut off.
     let is_outdated = shared.has(ProblemKind::DiskStalled) || shared.has(ProblemKind::NoLeader);
     let leader_id = if is_outdated {
@@ -571,9 +571,7 @@ fn role_of(me: u64, metrics: &RaftMetrics<u64, RaftMember>, shared: &StoreShared
     Role {
         leads: leader_id == Some(me),
         leader: leader.map(|member| member.name.as_str().into()),
-        term: metrics.current_term,
-        last_log: metrics.last_log_index.unwrap_or(0),
-        last_applied: metrics.last_applied.map_or(0, |applied| applied.index),
+        term: metrics.vote.leader_id.term,
         voters: membership.voter_ids().count(),
         votes: membership.voter_ids().any(|voter| voter == me),
     }

@@ -78,6 +78,7 @@ pub(crate) struct StoreShared {
     pub(super) peers: watch::Sender<Arc<[PeerRun]>>,
     pub(super) applied: Mutex<AppliedState>,
     pub(super) queues: Mutex<QueueCounters>,
+    pub(super) queue_changes: watch::Sender<()>,
     pub(super) completions: Completions,
     pub(super) retention: Mutex<LogRetention>,
     effects: mpsc::UnboundedSender<Effect>,
@@ -371,6 +372,7 @@ impl StoreShared {
             // Views of the state machine, which are empty until the writer has loaded it.
             applied: Mutex::default(),
             queues: Mutex::default(),
+            queue_changes: watch::Sender::default(),
             peers: watch::Sender::new(Arc::new([])),
             next_due: watch::Sender::new(None),
             completions: Completions::default(),
@@ -597,12 +599,14 @@ impl StoreShared {
             }
         }
         *self.queues.lock() = queues;
+        self.queue_changes.send_replace(());
     }
 
     /// Publishes the queues that an entry has changed, and the requests that it has ended.
     pub(super) fn publish_changes(&self, state: &Queue) {
         self.publish_changed_queues(state);
         self.publish_succeeded(state);
+        self.queue_changes.send_replace(());
     }
 
     fn publish_changed_queues(&self, state: &Queue) {

@@ -554,8 +554,13 @@ impl Store {
         self.shared().applied.lock().quota
     }
 
+    /// Watches for applied entries and snapshots, which may have changed the counters of queues.
+    pub fn queue_changes(&self) -> watch::Receiver<()> {
+        self.shared().queue_changes.subscribe()
+    }
+
     /// Returns the functions whose queue has changed since the last call, or `None` if all may
-    /// have. Supports a single reader, which calls it when [`Store::applied`] changes.
+    /// have. Supports a single reader, which calls it after each of [`Store::queue_changes`].
     pub fn take_changed_queues(&self) -> Option<BTreeSet<FunctionId>> {
         self.shared().queues.lock().changed.replace(BTreeSet::new())
     }
@@ -634,7 +639,7 @@ impl Store {
         *self.shared().process.id.borrow()
     }
 
-    /// Watches this node's role, which changes with every log entry; receivers may miss values.
+    /// Watches this node's role.
     pub fn role(&self) -> watch::Receiver<Role> {
         self.shared().role.subscribe()
     }

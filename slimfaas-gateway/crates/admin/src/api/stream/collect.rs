@@ -311,8 +311,8 @@ impl StatusSources {
             // A gateway's `behind` counts log entries: for this one, those it has yet to apply; for
             // a peer, its replication lag. A peer's problems come from its last report.
             if overview.is_self {
-                overview.log = Some(local_role.last_log);
-                overview.behind = Some(local_role.last_log.saturating_sub(local_role.last_applied));
+                overview.log = Some(local_status.last_log);
+                overview.behind = Some(local_status.last_log.saturating_sub(local_status.applied));
                 overview.disk_used = self.disk_used(&local_status);
                 overview.store_problems = problem_kinds(&local_status);
             } else {

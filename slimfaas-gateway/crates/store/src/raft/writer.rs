@@ -13,7 +13,7 @@
 mod apply;
 
 use std::ops::ControlFlow;
-use std::sync::{Arc, mpsc};
+use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::storage::LogFlushed;
@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 use redb::{Durability, WriteTransaction};
 use slimfaas_platform::clock::{self, Instant};
 use slimfaas_platform::workers::send_if_changed;
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
 use super::files::StoreFiles;
@@ -158,45 +158,24 @@ impl StoreWriter {
         Ok((writer, closed_rx))
     }
 
-    fn run(mut self, jobs: &mpsc::Receiver<Job>) {
-        loop {
-            let first = match self.deadline() {
-                Some(deadline) => {
-                    jobs.recv_timeout(deadline.saturating_duration_since(clock::now()))
-                }
-                None => jobs.recv().map_err(Into::into),
-            };
-            let group = match first {
-                Ok(first) => self.gather_jobs(first, || jobs.try_recv().ok()),
-                Err(mpsc::RecvTimeoutError::Timeout) => Vec::new(),
-                Err(mpsc::RecvTimeoutError::Disconnected) => return,
-            };
-
-            if self.write(group).is_break() {
-                return;
-            }
-        }
-    }
-
-    /// Runs the writer as a task, with simulated sync latency on the runtime's clock.
-    async fn run_with_latency(
-        mut self,
-        mut jobs: tokio::sync::mpsc::UnboundedReceiver<Job>,
-        latency: DiskLatency,
-    ) {
+    /// Executes jobs until the writer ends. It blocks its runtime, unless the disk is simulated: then
+    /// each sync takes `latency` on the runtime's clock.
+    async fn run(mut self, mut jobs: mpsc::UnboundedReceiver<Job>, latency: Option<DiskLatency>) {
         loop {
             let received = match self.deadline() {
                 Some(deadline) => tokio::time::timeout_at(deadline, jobs.recv()).await,
                 None => Ok(jobs.recv().await),
             };
             let group = match received {
-                Ok(Some(first)) => self.gather_jobs(first, || jobs.try_recv().ok()),
+                Ok(Some(first)) => self.gather_jobs(first, &mut jobs),
                 Ok(None) => return,
                 // An empty group makes `write` do the commit or the checkpoint that is due.
                 Err(_elapsed) => Vec::new(),
             };
 
-            if group.iter().any(Job::syncs) {
+            if let Some(latency) = &latency
+                && group.iter().any(Job::syncs)
+            {
                 self.shared.disk.begin();
                 tokio::time::sleep(latency()).await;
             }
@@ -221,11 +200,11 @@ impl StoreWriter {
         (self.changed_at + READABLE_AFTER).min(self.transaction_start + TRANSACTION_AGE_MAX)
     }
 
-    fn gather_jobs(&self, first: Job, mut next: impl FnMut() -> Option<Job>) -> Vec<Job> {
+    fn gather_jobs(&self, first: Job, jobs: &mut mpsc::UnboundedReceiver<Job>) -> Vec<Job> {
         let mut size = first.size();
         let mut group = vec![first];
         while size < GROUP_ENTRIES * self.shared.budget.entry {
-            let Some(job) = next() else { break };
+            let Ok(job) = jobs.try_recv() else { break };
             size += job.size();
             group.push(job);
         }
@@ -557,10 +536,10 @@ impl Job {
 
 /// Sends jobs to the writer; see [`DiskWriter`].
 pub(super) enum WriterHandle {
-    Thread(mpsc::Sender<Job>),
+    Thread(mpsc::UnboundedSender<Job>),
     Inline(Box<Mutex<Option<StoreWriter>>>),
     Task {
-        jobs: tokio::sync::mpsc::UnboundedSender<Job>,
+        jobs: mpsc::UnboundedSender<Job>,
         _task: JoinSet<()>,
     },
 }
@@ -576,18 +555,21 @@ impl WriterHandle {
     pub(super) fn start(writer: StoreWriter, context: DiskWriter) -> std::io::Result<Self> {
         Ok(match context {
             DiskWriter::Thread => {
-                let (sender, jobs) = mpsc::channel();
+                let (sender, jobs) = mpsc::unbounded_channel();
+                let runtime = tokio::runtime::Builder::new_current_thread()
+                    .enable_time()
+                    .build()?;
                 std::thread::Builder::new()
                     .name("store".to_owned())
-                    .spawn(move || writer.run(&jobs))?;
+                    .spawn(move || runtime.block_on(writer.run(jobs, None)))?;
                 Self::Thread(sender)
             }
             DiskWriter::Inline => Self::Inline(Box::new(Mutex::new(Some(writer)))),
             DiskWriter::Task(latency) => {
-                let (sender, jobs) = tokio::sync::mpsc::unbounded_channel();
+                let (sender, jobs) = mpsc::unbounded_channel();
                 Self::Task {
                     jobs: sender,
-                    _task: JoinSet::from_iter([writer.run_with_latency(jobs, latency)]),
+                    _task: JoinSet::from_iter([writer.run(jobs, Some(latency))]),
                 }
             }
         })
@@ -595,8 +577,9 @@ impl WriterHandle {
 
     pub(super) fn submit(&self, job: Job) -> std::result::Result<(), WriterStopped> {
         match self {
-            Self::Thread(jobs) => jobs.send(job).map_err(|_job| WriterStopped),
-            Self::Task { jobs, .. } => jobs.send(job).map_err(|_job| WriterStopped),
+            Self::Thread(jobs) | Self::Task { jobs, .. } => {
+                jobs.send(job).map_err(|_job| WriterStopped)
+            }
             Self::Inline(slot) => {
                 // No loop commits later.
                 let (done, _) = oneshot::channel();

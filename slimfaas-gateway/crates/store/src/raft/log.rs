@@ -254,6 +254,13 @@ impl RaftLogStorage<Types> for RaftLog {
         Ok(vote)
     }
 
+    /// Only publishes the index. The writer stores it with the next entry.
+    async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
+        let news = &self.shared.log.news;
+        news.send_modify(|news| news.committed = committed.index());
+        Ok(())
+    }
+
     /// Caches entries, and queues them for the writer. `callback` tells openraft that they count as
     /// written: at once for the leader's own entries, and otherwise after their sync.
     async fn append<I>(

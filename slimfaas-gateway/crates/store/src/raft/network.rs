@@ -45,6 +45,10 @@ const COMMIT_SYNC_TIMEOUT: Duration = Duration::from_millis(20);
 /// Maximum wait for the next entry, which reports the commit index without a call of its own.
 const COMMIT_REPORT_DELAY: Duration = Duration::from_millis(5);
 
+/// Time for which entries accumulate for a follower that the majority did not need. If another
+/// follower stalls, one commit is delayed by up to this time.
+const SPARE_FOLLOWER_DELAY: Duration = Duration::from_millis(10);
+
 /// A leader whose disk write takes longer sends nothing more, so that its peers elect another one.
 /// A disk that is always slow gets the time of three more syncs.
 const LEADER_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -214,6 +218,19 @@ impl PeerConnection {
         }
     }
 
+    /// Delays the next call to a peer whose entries were committed before it answered, so that it
+    /// stores several entries with one sync. The followers of the latest majority are never delayed.
+    /// An entry with effects ends the delay, since it may assign a delivery to this peer.
+    async fn delay_if_spare(&self, peer: PeerKnowledge) {
+        let mut news = self.network.shared.log.news.subscribe();
+        if news.borrow().committed < peer.last.index() {
+            return;
+        }
+
+        let has_effects = news.wait_for(|news| news.with_effects > peer.committed.index());
+        let _ = tokio::time::timeout(SPARE_FOLLOWER_DELAY, has_effects).await;
+    }
+
     /// Sends `AppendEntries`, and adapts the peer's timeout to how long that took.
     async fn call_append(&self, vote: Vote, body: &[u8]) -> Result<Reader, RaftRpcError> {
         let timeouts = &self.network.timeouts;
@@ -310,9 +327,8 @@ impl RaftNetwork<Types> for PeerConnection {
 
         rpc.leader_commit = self.durable_commit(&rpc).await;
         let is_heartbeat = rpc.entries.is_empty();
-        let answer = self
-            .call_append(rpc.vote, &wire::append_request(&rpc))
-            .await;
+        let body = wire::append_request(&rpc);
+        let answer = self.call_append(rpc.vote, &body).await;
         if !is_heartbeat {
             let since = self.failing_since.unwrap_or_else(clock::now);
             self.failing_since = answer.is_err().then_some(since);
@@ -336,10 +352,16 @@ impl RaftNetwork<Types> for PeerConnection {
             return Err(NetworkError::new(&error).into());
         }
 
-        self.confirmed = Some(PeerKnowledge {
+        let peer = PeerKnowledge {
             last: matched,
             committed: rpc.leader_commit,
-        });
+        };
+        self.confirmed = Some(peer);
+
+        // A peer that gets full calls is catching up, and must not be slowed down.
+        if !is_heartbeat && body.len() < self.network.shared.budget.entry {
+            self.delay_if_spare(peer).await;
+        }
         Ok(response)
     }
 
@@ -583,6 +605,7 @@ mod tests {
         ] {
             link.network.shared.log.news.send_replace(LogNews {
                 appended: Some(appended),
+                committed: Some(committed),
                 with_effects: Some(with_effects),
             });
             let rpc = AppendEntriesRequest {

@@ -103,11 +103,13 @@ pub(super) struct LogProgress {
     pub(super) visible: watch::Sender<Option<u64>>,
 }
 
-/// The latest entries of two kinds, by their index.
+/// The latest entries of three kinds, by their index.
 #[derive(Clone, Copy, Default)]
 pub(super) struct LogNews {
     /// The last entry that was appended, whether or not it is durable.
     pub(super) appended: Option<u64>,
+    /// The last entry that Raft has committed.
+    pub(super) committed: Option<u64>,
     /// The last applied entry that has had an effect, such as an assignment.
     pub(super) with_effects: Option<u64>,
 }

@@ -1,5 +1,6 @@
 //! The log, the state machine and the writer, mostly without a running Raft.
 
+mod batching;
 mod replay;
 mod scenario;
 mod timeouts;

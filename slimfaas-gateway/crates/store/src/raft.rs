@@ -4,12 +4,13 @@
 //! Reading order:
 //!
 //! 1. Lifecycle: `options`, `store` and `handle`, `worker`, `node`, `monitor`.
-//! 2. The path of a command: `proposer`, `log`, `network`, `serve`, `writer`, `machine`,
-//!    `deliveries`.
+//! 2. The path of a command: `proposer`, `batcher`, `log`, `network`, `serve`, `writer`,
+//!    `machine`, `deliveries`.
 //! 3. The disk: `files`, `database`, `log_database`, `state_database`, `retention`, `snapshot`.
 //! 4. The cluster: `bootstrap`, `members`, `elections`, `conflict`.
 //! 5. Restore and recovery: `rebuild`, `inheritance`.
 
+mod batcher;
 mod bootstrap;
 mod clock_sync;
 mod conflict;

@@ -19,10 +19,8 @@ pub mod snapshot;
 pub mod tables;
 pub mod version;
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
-use slimfaas_model::codec::{Codec, fixed, record};
+use slimfaas_model::codec::{Codec, record};
 use slimfaas_model::id::{RequestId, RunId, ScheduleId};
 
 use crate::state::entry::{Batch, BatchReply, decode_entry};
@@ -31,12 +29,8 @@ use crate::state::jobs::plan::JobRegistry;
 use crate::state::queue::call::IdempotencyKey;
 use crate::state::queue::command::{Command, Reply, ScheduledWork, StateEffect};
 use crate::state::queue::plan::{Queue, queued_request};
-use crate::state::tables::{
-    Result, StateTable, TableError, TableReader, Tables, decode, pair, unpair,
-};
-
-/// The number of the row with a node's [`PeerSession`]; batches count from 1.
-const SESSION: u64 = 0;
+use crate::state::queue::request::PeerRun;
+use crate::state::tables::{Result, StateTable, TableError, TableReader, Tables};
 
 const VERSION_KEY: &[u8] = b"version";
 
@@ -44,18 +38,16 @@ const VERSION_KEY: &[u8] = b"version";
 pub(crate) struct ReplicatedState {
     pub queue: Queue,
     pub jobs: JobRegistry,
-    sessions: BTreeMap<u64, PeerSession>,
     /// Latest cluster version whose rules this node has.
     supported: u32,
 }
 
 record! {
-    /// The progress of a node's process with its batches.
-    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-    struct PeerSession {
-        incarnation: u64 as fixed,
-        /// Replies to batches below this number are no longer kept: the process has them.
-        settled: u64,
+    /// The last batch of a node. A process sends one batch at a time, so it repeats no earlier one.
+    struct LastBatch {
+        from: PeerRun,
+        number: u64,
+        replies: Vec<Reply>,
     }
 }
 
@@ -84,7 +76,6 @@ impl ReplicatedState {
         Ok(Self {
             queue,
             jobs: JobRegistry::load(tables)?,
-            sessions: load_sessions(tables)?,
             supported,
         })
     }
@@ -137,7 +128,7 @@ impl ReplicatedState {
             // A process that the batch has removed will not ask for its replies again.
             for effect in &effects[effects_before_batch..] {
                 if let StateEffect::PeerGone(run) = effect {
-                    self.end_session(tables, run.node)?;
+                    tables.remove(StateTable::Replies, &run.node.to_be_bytes())?;
                 }
             }
         }
@@ -152,8 +143,8 @@ impl ReplicatedState {
     /// Continues the state of a backup in a new cluster; see [`Queue::resume`]. This is no apply
     /// rule.
     pub(crate) fn resume(mut self, now_ms: u64, tables: &mut impl Tables) -> Result<()> {
-        for node in std::mem::take(&mut self.sessions).into_keys() {
-            self.end_session(tables, node)?;
+        for run in self.queue.peers() {
+            tables.remove(StateTable::Replies, &run.node.to_be_bytes())?;
         }
         self.queue.resume(now_ms, tables)?;
         self.save(tables)
@@ -174,29 +165,28 @@ impl ReplicatedState {
             return Ok(BatchReply::NotUp);
         }
 
-        let node = batch.from.node;
-        let number = batch.number;
-        let settled = batch.settled;
-        self.begin_session(tables, &batch)?;
-
-        // The sender has declared batches below `session.settled` finished, and their replies are
-        // deleted. Such a batch is a late duplicate, and must not be applied again.
-        if let Some(session) = self.sessions.get(&node)
-            && number < session.settled
+        let Batch { from, number, .. } = batch;
+        let key = from.node.to_be_bytes();
+        if let Some(last) = tables.decoded::<LastBatch>(StateTable::Replies, &key)?
+            && last.from == from
         {
-            return Ok(BatchReply::Settled);
-        }
-
-        let replies_key = pair(node, number);
-        if let Some(replies) = tables.decoded(StateTable::Replies, &replies_key)? {
-            cov_mark::hit!(batch_is_not_applied_twice);
-            return Ok(BatchReply::Applied(replies));
+            if number < last.number {
+                return Ok(BatchReply::Settled);
+            }
+            if number == last.number {
+                cov_mark::hit!(batch_is_not_applied_twice);
+                return Ok(BatchReply::Applied(last.replies));
+            }
         }
 
         let replies = self.apply_commands(batch, tables, effects)?;
-        tables.put(StateTable::Replies, &replies_key, &replies.to_row())?;
-        self.drop_settled_replies(tables, node, settled)?;
-        Ok(BatchReply::Applied(replies))
+        let last = LastBatch {
+            from,
+            number,
+            replies,
+        };
+        tables.put(StateTable::Replies, &key, &last.to_row())?;
+        Ok(BatchReply::Applied(last.replies))
     }
 
     fn apply_commands<T: Tables>(
@@ -331,83 +321,6 @@ impl ReplicatedState {
             }
         }
     }
-
-    /// Starts a session unless it exists: a new process of a node counts its batches from 1 again.
-    fn begin_session(&mut self, tables: &mut impl Tables, batch: &Batch) -> Result<()> {
-        let node = batch.from.node;
-        let incarnation = batch.from.incarnation;
-        if let Some(session) = self.sessions.get(&node)
-            && session.incarnation == incarnation
-        {
-            return Ok(());
-        }
-
-        self.end_session(tables, node)?;
-        let session = PeerSession {
-            incarnation,
-            settled: 0,
-        };
-        self.sessions.insert(node, session);
-        tables.put(StateTable::Replies, &pair(node, SESSION), &session.to_row())
-    }
-
-    fn end_session(&mut self, tables: &mut impl Tables, node: u64) -> Result<()> {
-        self.sessions.remove(&node);
-        self.drop_replies(tables, node, SESSION, u64::MAX)
-    }
-
-    /// Deletes replies that the process has received.
-    fn drop_settled_replies(
-        &mut self,
-        tables: &mut impl Tables,
-        node: u64,
-        settled: u64,
-    ) -> Result<()> {
-        let Some(session) = self.sessions.get_mut(&node) else {
-            return Ok(());
-        };
-        if settled <= session.settled {
-            return Ok(());
-        }
-
-        session.settled = settled;
-        let row = session.to_row();
-        tables.put(StateTable::Replies, &pair(node, SESSION), &row)?;
-        self.drop_replies(tables, node, SESSION + 1, settled)
-    }
-
-    fn drop_replies(
-        &self,
-        tables: &mut impl Tables,
-        node: u64,
-        from: u64,
-        below: u64,
-    ) -> Result<()> {
-        while let Some((key, _)) = tables.first(StateTable::Replies, &pair(node, from))? {
-            let is_in_range =
-                unpair(&key).is_some_and(|(owner, number)| owner == node && number < below);
-            if !is_in_range {
-                break;
-            }
-            tables.remove(StateTable::Replies, &key)?;
-        }
-        Ok(())
-    }
-}
-
-fn load_sessions(tables: &impl TableReader) -> Result<BTreeMap<u64, PeerSession>> {
-    let table = StateTable::Replies;
-    let mut sessions = BTreeMap::new();
-    for row in tables.scan(table, &[]) {
-        let (key, value) = row?;
-        let Some((node, number)) = unpair(&key) else {
-            return Err(TableError::corrupt(table, &key, "is not a pair of numbers"));
-        };
-        if number == SESSION {
-            sessions.insert(node, decode(table, &key, value)?);
-        }
-    }
-    Ok(sessions)
 }
 
 /// Copies those requests of an entry that are still needed to a table, before the entry is purged.
@@ -443,7 +356,7 @@ mod tests {
     use crate::state::entry::encode_entry;
     use crate::state::queue::command::Enqueue;
     use crate::state::queue::plan;
-    use crate::state::queue::request::{AttemptEnd, LogPosition, PeerRun, Policy};
+    use crate::state::queue::request::{AttemptEnd, LogPosition, Policy};
     use crate::test_util::cluster::budget;
     use crate::test_util::tables::MemoryTables;
 
@@ -460,17 +373,10 @@ mod tests {
     }
 
     impl Machine {
-        fn apply(
-            &mut self,
-            from: PeerRun,
-            number: u64,
-            settled: u64,
-            commands: Vec<Command>,
-        ) -> BatchReply {
+        fn apply(&mut self, from: PeerRun, number: u64, commands: Vec<Command>) -> BatchReply {
             let batch = Batch {
                 from,
                 number,
-                settled,
                 commands,
             };
             let entry = encode_entry(0, &[batch.encode()]);
@@ -518,8 +424,8 @@ mod tests {
     fn applies_a_repeated_batch_once() {
         cov_mark::check!(batch_is_not_applied_twice);
         let mut machine = Machine::default();
-        machine.apply(ME, 0, 0, vec![Command::PeerUp(ME), budget("a", 1)]);
-        assert_eq!(machine.apply(ME, 1, 1, vec![enqueue(1)]), done());
+        machine.apply(ME, 0, vec![Command::PeerUp(ME), budget("a", 1)]);
+        assert_eq!(machine.apply(ME, 1, vec![enqueue(1)]), done());
 
         let end = AttemptEnd::Status(200);
         let complete = Command::Complete {
@@ -527,25 +433,18 @@ mod tests {
             attempt: 1,
             end,
         };
-        assert_eq!(machine.apply(ME, 2, 1, vec![complete]), done());
+        assert_eq!(machine.apply(ME, 0, vec![complete]), done());
 
-        assert_eq!(machine.apply(ME, 1, 1, vec![enqueue(1)]), done());
+        assert_eq!(machine.apply(ME, 1, vec![enqueue(1)]), done());
         assert_eq!(
             machine.state.queue.totals(),
             (0, 0),
             "the request was not stored again"
         );
 
-        assert_eq!(machine.apply(ME, 3, 3, vec![enqueue(2)]), done());
-        assert_eq!(
-            machine.apply(ME, 1, 1, vec![enqueue(1)]),
-            BatchReply::Settled
-        );
-        assert_eq!(
-            machine.tables.count(StateTable::Replies),
-            2,
-            "the session, and what is not settled"
-        );
+        assert_eq!(machine.apply(ME, 3, vec![enqueue(2)]), done());
+        assert_eq!(machine.apply(ME, 1, vec![enqueue(1)]), BatchReply::Settled);
+        assert_eq!(machine.tables.count(StateTable::Replies), 1);
     }
 
     /// A node that took them for corruption would set aside an intact store.
@@ -555,7 +454,6 @@ mod tests {
         let mut batch = Batch {
             from: ME,
             number: 0,
-            settled: 0,
             commands: vec![Command::Due],
         }
         .encode()
@@ -587,29 +485,29 @@ mod tests {
     #[test]
     fn rejects_batches_of_unregistered_processes() {
         let mut machine = Machine::default();
-        assert_eq!(machine.apply(ME, 1, 0, vec![enqueue(1)]), BatchReply::NotUp);
+        assert_eq!(machine.apply(ME, 1, vec![enqueue(1)]), BatchReply::NotUp);
 
-        machine.apply(ME, 0, 0, vec![Command::PeerUp(ME)]);
-        assert_eq!(machine.apply(ME, 1, 0, vec![enqueue(1)]), done());
+        machine.apply(ME, 0, vec![Command::PeerUp(ME)]);
+        assert_eq!(machine.apply(ME, 1, vec![enqueue(1)]), done());
 
         let next = PeerRun {
             incarnation: 2,
             ..ME
         };
-        machine.apply(next, 0, 0, vec![Command::PeerUp(next)]);
-        assert_eq!(machine.apply(ME, 2, 0, vec![enqueue(2)]), BatchReply::NotUp);
-        assert_eq!(machine.apply(next, 1, 0, vec![enqueue(2)]), done());
+        machine.apply(next, 0, vec![Command::PeerUp(next)]);
+        assert_eq!(machine.apply(ME, 2, vec![enqueue(2)]), BatchReply::NotUp);
+        assert_eq!(machine.apply(next, 1, vec![enqueue(2)]), done());
 
-        machine.apply(next, 0, 0, vec![Command::PeerDown(next)]);
+        machine.apply(next, 0, vec![Command::PeerDown(next)]);
         assert_eq!(machine.tables.count(StateTable::Replies), 0);
     }
 
     #[test]
     fn finds_requests_before_and_after_their_entry_is_purged() {
         let mut machine = Machine::default();
-        machine.apply(ME, 0, 0, vec![Command::Due, enqueue(1), enqueue(2)]);
-        machine.apply(ME, 0, 0, vec![enqueue(1), enqueue(3)]);
-        machine.apply(ME, 0, 0, vec![Command::Delete(RequestId([2; 16]))]);
+        machine.apply(ME, 0, vec![Command::Due, enqueue(1), enqueue(2)]);
+        machine.apply(ME, 0, vec![enqueue(1), enqueue(3)]);
+        machine.apply(ME, 0, vec![Command::Delete(RequestId([2; 16]))]);
 
         let request = |tables: &MemoryTables, number: u8| {
             let id = RequestId([number; 16]);
@@ -639,7 +537,7 @@ mod tests {
         }
         assert_eq!(machine.tables.count(StateTable::Requests), 2);
 
-        machine.apply(ME, 0, 0, vec![Command::Delete(RequestId([1; 16]))]);
+        machine.apply(ME, 0, vec![Command::Delete(RequestId([1; 16]))]);
         assert_eq!(machine.tables.count(StateTable::Requests), 1);
     }
 }

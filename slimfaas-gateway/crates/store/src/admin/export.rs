@@ -318,7 +318,6 @@ fn deletion(id: RequestId) -> BackupRecord {
     let batch = Batch {
         from,
         number: 0,
-        settled: 0,
         commands: vec![Command::Delete(id)],
     };
     BackupRecord::Entry(encode_entry(0, &[batch.encode()]))

@@ -310,7 +310,6 @@ fn apply(tables: &mut MemoryTables, now_ms: u64, commands: Vec<Command>) -> Repl
     let batch = Batch {
         from: PROCESS,
         number: 0,
-        settled: 0,
         commands,
     };
     let entry = encode_entry(now_ms, &[batch.encode()]);

@@ -3,8 +3,11 @@
 //! On every node, [`run`] gathers pending commands into a batch and sends it to the leader until
 //! its outcome is known. On the leader, [`run_sequencer`] gathers the batches of all nodes into one
 //! log entry.
+//!
+//! Each node has one batch in flight, and the leader one entry. With two, they were half as large,
+//! which cost more than the idle time between them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
@@ -13,10 +16,10 @@ use bytes::Bytes;
 use openraft::Raft;
 use slimfaas_model::codec::{Codec, Reader};
 use slimfaas_platform::clock::{self, Instant};
-use slimfaas_platform::workers::{self, wait_or_pending};
-use tokio::sync::{mpsc, oneshot, watch};
-use tokio::task::JoinSet;
+use slimfaas_platform::workers::wait_or_pending;
+use tokio::sync::{mpsc, oneshot};
 
+use super::batcher::Batcher;
 use super::links::{PeerLinks, RaftCallError, kind};
 use super::log_database::NodeIdentity;
 use super::shared::StoreShared;
@@ -24,16 +27,10 @@ use super::types::{EntryContent, EntryReplies, Types};
 use super::writer::{Job, LogChange, WriterHandle, WriterStopped};
 use crate::state::entry::{Batch, BatchReply, encode_entry};
 use crate::state::queue::command::{Command, Reply};
-use crate::state::queue::request::PeerRun;
 use crate::types::StoreError;
 
 /// Maximum number of commands that wait for a batch.
 pub(super) const PROPOSALS_MAX: usize = 8192;
-
-/// Maximum number of batches that the leader has not answered yet.
-const BATCHES_IN_FLIGHT: usize = 2;
-
-const BATCH_COMMANDS: usize = 1024;
 
 /// Timeout of the first attempt, which may have been lost. It doubles, as the disks may be slow.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -44,16 +41,10 @@ const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay between two attempts while the leader stays the same.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Log entries that were given to Raft and are not applied yet. With one, everything that arrives
-/// while the disks work joins the next entry. With two, entries were half as large, which cost more
-/// than the idle time between them.
-const ENTRIES_IN_FLIGHT: usize = 1;
-
-/// Maximum wait for more batches once at least [`COMMIT_SIBLINGS`] are concurrent, like
-/// PostgreSQL's `commit_delay`. Without it, the callers that an entry has answered just miss the
-/// next one, and each sync stores half as much.
-const COMMIT_DELAY: Duration = Duration::from_millis(1);
-const COMMIT_SIBLINGS: usize = 3;
+/// Maximum waits of the [`Batcher`]s. An entry waits longer than its batches, which would otherwise
+/// miss it.
+const BATCH_WAIT_PERCENT: u32 = 50;
+const ENTRY_WAIT_PERCENT: u32 = 100;
 
 /// Maximum delay of an entry while a follower is about to fall behind the retained log, and its
 /// poll interval.
@@ -340,7 +331,6 @@ impl StoreContext {
         let batch = Batch {
             from,
             number: Batch::NOT_DEDUPLICATED,
-            settled: 0,
             commands: vec![command],
         };
 
@@ -354,161 +344,48 @@ impl StoreContext {
     }
 }
 
-/// The numbers of this process's batches. They start again with each of its incarnations.
-struct ProposerSession {
-    from: PeerRun,
-    next: u64,
-    in_flight: BTreeSet<u64>,
-}
-
-/// Identifies a batch among those of all processes.
-struct BatchId {
-    from: PeerRun,
-    number: u64,
-}
-
 /// Gathers this node's proposals into batches, and sends them to the leader.
-pub(super) async fn run(context: StoreContext, mut proposals_rx: mpsc::Receiver<Proposal>) {
-    let mut peers = context.shared.peers.subscribe();
-    let mut session = ProposerSession::new(*context.shared.process.id.borrow());
-    let mut batches_in_flight: JoinSet<BatchId> = JoinSet::new();
+pub(super) async fn run(context: StoreContext, proposals_rx: mpsc::Receiver<Proposal>) {
+    let shared = &context.shared;
+    let mut peers = shared.peers.subscribe();
+    let mut batcher = Batcher::new(proposals_rx, shared.budget.entry, BATCH_WAIT_PERCENT);
+    let mut number = 0;
 
-    loop {
-        while batches_in_flight.len() >= BATCHES_IN_FLIGHT {
-            session.complete_batch(batches_in_flight.join_next().await);
-        }
-
-        let Some(first) =
-            next_proposal(&mut proposals_rx, &mut batches_in_flight, &mut session).await
-        else {
-            return;
-        };
-
-        // The state machine rejects the batches of a process that is not registered.
-        if !wait_until_registered(&context, &mut peers, first.deadline).await {
-            let _ = first.done.send(Err(StoreError::NotAccepted));
+    while let Some(mut proposals) = batcher.next(|proposal| proposal.command.size_hint()).await {
+        // The state machine rejects the batches of a process that is not registered. At the
+        // deadline, all proposers have given up.
+        let registered = peers.wait_for(|peers| peers.contains(&shared.process.id.borrow()));
+        let deadline = last_deadline(&proposals);
+        if tokio::time::timeout_at(deadline, registered).await.is_err() {
             continue;
         }
 
-        let proposals = gather(first, &mut proposals_rx, context.shared.budget.entry);
-        if proposals.is_empty() {
-            // All of them were abandoned by their proposers.
-            continue;
-        }
-        let (batch, waiters) = session.begin_batch(*context.shared.process.id.borrow(), proposals);
-        batches_in_flight.spawn(send(context.clone(), batch, waiters));
-    }
-}
-
-/// Receives the next proposal, and records the batches that complete meanwhile. Returns `None` if
-/// the channel is closed.
-async fn next_proposal(
-    proposals_rx: &mut mpsc::Receiver<Proposal>,
-    batches: &mut JoinSet<BatchId>,
-    session: &mut ProposerSession,
-) -> Option<Proposal> {
-    loop {
-        // Completed batches are recorded first, so that the next batch tells the state machine to
-        // drop their stored replies.
-        tokio::select! {
-            biased;
-            Some(result) = batches.join_next() => session.complete_batch(Some(result)),
-            proposal = proposals_rx.recv() => return proposal,
+        proposals.retain(|proposal| proposal.state.send());
+        if !proposals.is_empty() {
+            number += 1;
+            send(&context, number, proposals).await;
         }
     }
 }
 
-impl ProposerSession {
-    fn new(from: PeerRun) -> Self {
-        Self {
-            from,
-            next: 1,
-            in_flight: BTreeSet::new(),
-        }
-    }
-
-    /// Numbers a new batch, and returns it with the proposers that wait for its replies.
-    fn begin_batch(&mut self, process: PeerRun, proposals: Vec<Proposal>) -> (Batch, Vec<Waiter>) {
-        // A new incarnation of the process counts its batches from 1 again.
-        if self.from != process {
-            *self = Self::new(process);
-        }
-
-        let number = self.next;
-        self.next += 1;
-        self.in_flight.insert(number);
-        // Batches below the oldest one in flight are never sent again, so the state machine can
-        // drop the replies that it keeps for their deduplication.
-        let settled = self.in_flight.first().copied().unwrap_or(number);
-
-        let mut batch = Batch {
-            from: process,
-            number,
-            settled,
-            commands: Vec::with_capacity(proposals.len()),
-        };
-        let mut waiters = Vec::with_capacity(proposals.len());
-        for proposal in proposals {
-            batch.commands.push(proposal.command);
-            waiters.push(Waiter {
-                deadline: proposal.deadline,
-                done: proposal.done,
-            });
-        }
-        (batch, waiters)
-    }
-
-    fn complete_batch(&mut self, ended: Option<Result<BatchId, tokio::task::JoinError>>) {
-        if let Some(BatchId { from, number }) = ended.and_then(workers::unless_panicked)
-            && from == self.from
-        {
-            self.in_flight.remove(&number);
-        }
-    }
-}
-
-/// The proposer of one command in a batch.
-struct Waiter {
-    deadline: Instant,
-    done: oneshot::Sender<Result<ProposalEnd, StoreError>>,
-}
-
-/// Takes waiting proposals up to about `bytes`, and marks them as sent. Skips abandoned ones.
-fn gather(first: Proposal, waiting: &mut mpsc::Receiver<Proposal>, bytes: usize) -> Vec<Proposal> {
-    let mut size = 0;
-    let mut proposals = Vec::new();
-    let mut next = Some(first);
-    while let Some(proposal) = next {
-        if proposal.state.send() {
-            size += proposal.command.size_hint();
-            proposals.push(proposal);
-        }
-        if size >= bytes || proposals.len() >= BATCH_COMMANDS {
-            break;
-        }
-
-        next = waiting.try_recv().ok();
-    }
-    proposals
-}
-
-/// The state machine accepts batches only from processes that are registered in it.
-async fn wait_until_registered(
-    context: &StoreContext,
-    peers: &mut watch::Receiver<Arc<[PeerRun]>>,
-    deadline: Instant,
-) -> bool {
-    let registered = peers.wait_for(|peers| peers.contains(&context.shared.process.id.borrow()));
-    matches!(
-        tokio::time::timeout_at(deadline, registered).await,
-        Ok(Ok(_))
-    )
+fn last_deadline(proposals: &[Proposal]) -> Instant {
+    let deadlines = proposals.iter().map(|proposal| proposal.deadline);
+    deadlines.max().unwrap_or_else(clock::now)
 }
 
 /// Sends a batch until its last proposer's deadline, and answers all of them.
-async fn send(context: StoreContext, batch: Batch, waiters: Vec<Waiter>) -> BatchId {
-    let latest = waiters.iter().map(|waiter| waiter.deadline).max();
-    let deadline = latest.unwrap_or_else(clock::now);
+async fn send(context: &StoreContext, number: u64, proposals: Vec<Proposal>) {
+    let deadline = last_deadline(&proposals);
+    let (commands, proposers): (Vec<_>, Vec<_>) = proposals
+        .into_iter()
+        .map(|proposal| (proposal.command, proposal.done))
+        .unzip();
+    let batch = Batch {
+        from: *context.shared.process.id.borrow(),
+        number,
+        commands,
+    };
+
     let result = match context.send_until_answered(&batch.encode(), deadline).await {
         Ok(BatchReply::Applied(replies)) => Ok(replies),
         Ok(BatchReply::NotUp) => Err(StoreError::NotAccepted),
@@ -516,7 +393,7 @@ async fn send(context: StoreContext, batch: Batch, waiters: Vec<Waiter>) -> Batc
         Err(error) => Err(error),
     };
 
-    for (index, (waiter, command)) in waiters.into_iter().zip(batch.commands).enumerate() {
+    for (index, (proposer, command)) in proposers.into_iter().zip(batch.commands).enumerate() {
         let end = match result.as_ref().map(|replies| replies.get(index)) {
             Ok(Some(Reply::Evicting)) => Ok(ProposalEnd::Unfinished(Box::new(command))),
             Ok(Some(reply)) => Ok(ProposalEnd::Replied(*reply)),
@@ -524,12 +401,7 @@ async fn send(context: StoreContext, batch: Batch, waiters: Vec<Waiter>) -> Batc
             Err(error) => Err(error.clone()),
         };
         // The proposer may have timed out.
-        let _ = waiter.done.send(end);
-    }
-
-    BatchId {
-        from: batch.from,
-        number: batch.number,
+        let _ = proposer.send(end);
     }
 }
 
@@ -541,48 +413,22 @@ pub(super) struct Submission {
 }
 
 /// Combines the submitted batches into log entries, and gives those to Raft. Runs on every node,
-/// but only the leader receives submissions. Returns when Raft or the channel has ended.
+/// but only the leader receives submissions. Returns when the channel is closed.
 pub(super) async fn run_sequencer(
     raft: Raft<Types>,
     shared: Arc<StoreShared>,
-    mut submissions_rx: mpsc::Receiver<Submission>,
+    submissions_rx: mpsc::Receiver<Submission>,
 ) {
-    let mut entries_in_flight: JoinSet<()> = JoinSet::new();
-    let mut previous_batch_count = 0;
+    let mut batcher = Batcher::new(submissions_rx, shared.budget.entry, ENTRY_WAIT_PERCENT);
 
-    loop {
-        // Waits before receiving, so that what arrives meanwhile joins the next entry.
-        while entries_in_flight.len() >= ENTRIES_IN_FLIGHT {
-            entries_in_flight.join_next().await;
-        }
-
-        // The proposers that were just answered probably submit again within the delay.
-        let expected_batches = previous_batch_count + submissions_rx.len();
-        let deadline = clock::now() + COMMIT_DELAY;
-        let Some(first) = submissions_rx.recv().await else {
-            return;
-        };
+    while let Some(mut submissions) = batcher.next(|submission| submission.batch.len()).await {
         wait_for_slow_followers(&shared).await;
 
-        let bytes_max = shared.budget.entry;
-        let submissions = gather_submissions(
-            first,
-            &mut submissions_rx,
-            bytes_max,
-            expected_batches,
-            deadline,
-        )
-        .await;
-        previous_batch_count = submissions.len();
-        if submissions.is_empty() {
-            // All proposers have stopped waiting.
-            continue;
+        // A proposer that timed out submits the batch again.
+        submissions.retain(|submission| !submission.done.is_closed());
+        if !submissions.is_empty() {
+            commit_entry(&raft, shared.time_ms(), submissions).await;
         }
-
-        let Some(send_replies) = append_entry(&raft, shared.time_ms(), submissions).await else {
-            return;
-        };
-        entries_in_flight.spawn(send_replies);
     }
 }
 
@@ -594,120 +440,40 @@ async fn wait_for_slow_followers(shared: &StoreShared) {
     }
 }
 
-/// Gives batches to Raft as one entry. Returns the future that answers their proposers once it is
-/// applied, or `None` if Raft has ended.
-async fn append_entry(
-    raft: &Raft<Types>,
-    now_ms: u64,
-    submissions: Vec<Submission>,
-) -> Option<impl Future<Output = ()> + use<>> {
+/// Gives batches to Raft as one entry, and answers their proposers once it is applied. After a
+/// failure, dropping their channels tells them that the outcome is unknown.
+async fn commit_entry(raft: &Raft<Types>, now_ms: u64, submissions: Vec<Submission>) {
     let (batches, proposers): (Vec<_>, Vec<_>) = submissions
         .into_iter()
         .map(|submission| (submission.batch, submission.done))
         .unzip();
     let content = EntryContent(encode_entry(now_ms, &batches));
-    let write_receiver = raft.client_write_ff(content).await.ok()?;
-    let leadership_ended = leadership_end(raft.clone());
+    drop(batches);
 
-    Some(async move {
-        let write_result = tokio::select! {
-            biased;
-            result = write_receiver => result,
-            // openraft may never answer for an entry of a former leadership.
-            () = leadership_ended => return,
-        };
-        // Dropping the channels tells the proposers that the outcome is unknown.
-        let Ok(Ok(response)) = write_result else {
-            return;
-        };
+    let Ok(write_receiver) = raft.client_write_ff(content).await else {
+        return;
+    };
+    let written = tokio::select! {
+        biased;
+        written = write_receiver => written,
+        // openraft may never answer for an entry of a former leadership.
+        () = leadership_end(raft) => return,
+    };
+    let Ok(Ok(response)) = written else { return };
 
-        // There is one reply for each batch, in order. A proposer may have stopped waiting.
-        let EntryReplies(replies) = response.data;
-        for (proposer, reply) in proposers.into_iter().zip(replies) {
-            let _ = proposer.send(reply);
-        }
-    })
-}
-
-/// Takes waiting batches up to about `bytes_max`. If fewer than `expected_batches` are there, it
-/// may wait until `deadline` for more, so that they share one sync.
-async fn gather_submissions(
-    first: Submission,
-    submissions_rx: &mut mpsc::Receiver<Submission>,
-    bytes_max: usize,
-    expected_batches: usize,
-    deadline: Instant,
-) -> Vec<Submission> {
-    let mut total_bytes = 0;
-    let mut submissions = Vec::new();
-    let mut next = Some(first);
-    while let Some(submission) = next {
-        // A proposer that timed out submits the batch again.
-        if !submission.done.is_closed() {
-            total_bytes += submission.batch.len();
-            submissions.push(submission);
-        }
-
-        if total_bytes >= bytes_max {
-            break;
-        }
-
-        next = submissions_rx.try_recv().ok();
-        // With few concurrent proposers, waiting would add latency and save little.
-        let expects_more =
-            expected_batches >= COMMIT_SIBLINGS && submissions.len() < expected_batches;
-        if next.is_none() && expects_more {
-            // A timeout, like a closed channel, completes the entry.
-            next = tokio::time::timeout_at(deadline, submissions_rx.recv())
-                .await
-                .unwrap_or(None);
-        }
+    // There is one reply for each batch, in order. A proposer may have stopped waiting.
+    let EntryReplies(replies) = response.data;
+    for (proposer, reply) in proposers.into_iter().zip(replies) {
+        let _ = proposer.send(reply);
     }
-    submissions
 }
 
 /// Resolves when this node's current leadership is over, even if it leads again.
-fn leadership_end(raft: Raft<Types>) -> impl Future<Output = ()> {
+async fn leadership_end(raft: &Raft<Types>) {
     let mut metrics = raft.server_metrics();
     let term = metrics.borrow().vote.leader_id.term;
-    async move {
-        let changed = metrics
-            .wait_for(|now| now.vote.leader_id.term != term || now.current_leader != Some(now.id));
-        // An error means that Raft has ended, and the leadership with it.
-        let _ = changed.await;
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn an_entry_is_delayed_only_for_missing_concurrent_batches() {
-        for (arrived, concurrent, bytes, is_delayed) in [
-            (1, 1, 9, false),
-            (1, 2, 9, false),
-            (2, 3, 9, true),
-            (3, 3, 9, false),
-            (2, 3, 2, false),
-        ] {
-            let (sender, mut waiting) = mpsc::channel(SUBMISSIONS_MAX);
-            let (senders, _replies): (Vec<_>, Vec<_>) =
-                (0..arrived).map(|_| oneshot::channel()).unzip();
-            for done in senders {
-                let batch = Bytes::from_static(b"x");
-                sender.try_send(Submission { batch, done }).unwrap();
-            }
-
-            let first = waiting.try_recv().unwrap();
-            let began = clock::now();
-            let gathered =
-                gather_submissions(first, &mut waiting, bytes, concurrent, began + COMMIT_DELAY)
-                    .await;
-
-            let case = format!("{arrived} of {concurrent}");
-            assert_eq!(gathered.len(), arrived, "{case}");
-            assert_eq!(clock::now() > began, is_delayed, "{case}");
-        }
-    }
+    let changed = metrics
+        .wait_for(|now| now.vote.leader_id.term != term || now.current_leader != Some(now.id));
+    // An error means that Raft has ended, and the leadership with it.
+    let _ = changed.await;
 }

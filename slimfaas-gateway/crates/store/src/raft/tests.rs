@@ -125,7 +125,6 @@ fn entry(index: u64, from: PeerRun, commands: Vec<Command>) -> LogEntry {
     let batch = Batch {
         from,
         number: 0,
-        settled: 0,
         commands,
     };
     LogEntry {
@@ -232,7 +231,6 @@ async fn the_leader_rejects_commands_that_it_does_not_know() {
     let known = Batch {
         from: store.me(),
         number: 0,
-        settled: 0,
         commands: vec![Command::Due],
     }
     .encode();

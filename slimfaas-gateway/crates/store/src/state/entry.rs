@@ -22,8 +22,6 @@ record! {
         /// Sequence number, counted from 1 by the proposing process and unchanged on a retry. Zero
         /// disables deduplication, for commands that may be applied twice.
         pub number: u64,
-        /// The process has the replies to all its batches below this number.
-        pub settled: u64,
         /// Commands in the order in which they are applied.
         pub commands: Vec<Command>,
     }
@@ -50,7 +48,7 @@ tagged! {
         Applied(Vec<Reply>) = 0,
         /// Nothing was applied: the process that proposed it is not registered, or was removed.
         NotUp = 1,
-        /// Nothing was applied: the process has reported that it has the replies to this batch.
+        /// Nothing was applied: the process has sent a later batch, so it no longer waits for this one.
         Settled = 2,
     }
 }
@@ -115,7 +113,6 @@ mod tests {
         let batch = Batch {
             from,
             number: 7,
-            settled: 5,
             commands,
         };
 

@@ -277,7 +277,6 @@ fn entries_and_rows_have_their_format() {
         let batch = Batch {
             from: ME,
             number: index - 1,
-            settled: index / 2,
             commands,
         };
         let entry = encode_entry(now_ms, &[batch.encode()]);

@@ -30,7 +30,7 @@ pub enum StateTable {
     Timers = 7,
     /// Function's number, sequence number → dead letter.
     Dead = 8,
-    /// Peer, number of its batch → replies that the peer may not have received.
+    /// Peer → its last batch, with the replies that it may not have received.
     Replies = 9,
     /// Request id → its body file, if it has one.
     Bodies = 10,

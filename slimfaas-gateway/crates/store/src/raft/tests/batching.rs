@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::join_all;
 use slimfaas_platform::clock;
 
 use crate::test_util::cluster::{StoreCluster, budget, enqueue};
@@ -70,4 +71,26 @@ async fn a_spare_follower_learns_of_its_delivery_at_once() {
     cluster.nodes.get_mut("c").unwrap().delivery().await;
 
     assert!(clock::now() - began <= 6 * MILLISECOND);
+}
+
+#[tokio::test(start_paused = true)]
+async fn concurrent_callers_of_all_nodes_share_each_sync() {
+    const CALLERS: u32 = 15;
+    const ROUNDS: u32 = 20;
+    let cluster = &start([10; 3]).await;
+    let before = syncs(cluster, "a");
+
+    // The callers of each node send their next calls one after the other.
+    let callers = (0..CALLERS).map(|caller| async move {
+        let node = &cluster.nodes[NAMES[caller as usize % 3]];
+        for round in 0..ROUNDS {
+            tokio::time::sleep(caller / 3 * MILLISECOND).await;
+            let number = round * CALLERS + caller;
+            node.propose(enqueue(number.into(), "f")).await;
+        }
+    });
+    join_all(callers).await;
+
+    let count = syncs(cluster, "a") - before;
+    assert!(count <= u64::from(ROUNDS) + 3, "{count}");
 }

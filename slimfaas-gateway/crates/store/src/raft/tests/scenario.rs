@@ -123,7 +123,6 @@ impl ScenarioLog {
         self.batches(&[Batch {
             from: A,
             number: 0,
-            settled: 0,
             commands: Vec::from_iter(commands),
         }]);
     }
@@ -440,12 +439,11 @@ fn timers(log: &mut ScenarioLog) {
 }
 
 /// Appends an entry that has the same batch twice.
-fn send(log: &mut ScenarioLog, from: PeerRun, number: u64, settled: u64) {
+fn send(log: &mut ScenarioLog, from: PeerRun, number: u64) {
     let commands = vec![Command::Enqueue(request(log.id(), "sessions", &[]))];
     let batch = Batch {
         from,
         number,
-        settled,
         commands,
     };
     log.batches(&[batch.clone(), batch]);
@@ -457,16 +455,8 @@ fn sessions(log: &mut ScenarioLog) {
         ..B
     };
 
-    for (from, number, settled) in [
-        (B, 2, 1),
-        (B, 1, 1),
-        (B, 1, 1),
-        (A, 1, 0),
-        (A, 2, 2),
-        (B, 3, 2),
-        (B, 1, 1),
-    ] {
-        send(log, from, number, settled);
+    for (from, number) in [(B, 2), (B, 1), (A, 1), (A, 2), (B, 3), (B, 3), (B, 2)] {
+        send(log, from, number);
     }
 
     for command in [
@@ -475,8 +465,8 @@ fn sessions(log: &mut ScenarioLog) {
         Command::PeerDown(restarted),
     ] {
         log.entry([command]);
-        send(log, restarted, 1, 1);
-        send(log, B, 2, 2);
+        send(log, restarted, 1);
+        send(log, B, 4);
     }
 }
 

@@ -4,7 +4,7 @@ use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
-use slimfaas_model::queue::retry_budget::{RetryBudget, RetryGrant};
+use slimfaas_model::queue::retry_budget::RetryBudget;
 use slimfaas_platform::clock::{self, Tick};
 use tokio::sync::Notify;
 use tokio::time::timeout;
@@ -17,6 +17,7 @@ pub(crate) struct BindingBudget {
     budget: Mutex<RetryBudget>,
     /// Records that have failed, and are still being delivered.
     failing_records: AtomicU64,
+    successes: AtomicU64,
     /// Lock that serves postponed retries in their order, so that probes try each record in turn.
     line: tokio::sync::Mutex<()>,
     tokens_earned: Notify,
@@ -42,35 +43,38 @@ impl BindingBudget {
     }
 
     pub(crate) fn record_success(&self) {
-        // Tokens are saved for all retries of the failing records. Once these have filled the
-        // window of their partition, few successes can follow.
-        let retries = u64::from(RETRIES);
-        let waiting = retries * self.failing_records.load(Ordering::Relaxed);
-
-        self.budget.lock().record_success(retries, waiting);
+        self.successes.fetch_add(1, Ordering::Relaxed);
+        self.budget.lock().record_success();
         self.tokens_earned.notify_waiters();
     }
 
-    /// Waits for a token or a probe, at most until `free_from`. Returns `None` if the retry is free.
-    pub(crate) async fn acquire(&self, free_from: Tick) -> Option<RetryGrant> {
-        let patience = Tick::of(clock::now()).until(free_from);
-        if patience.is_zero() {
-            return None;
-        }
-        timeout(patience, self.wait_in_line()).await.ok()
+    /// Returns the number of records that have been delivered.
+    pub(crate) fn successes(&self) -> u64 {
+        self.successes.load(Ordering::Relaxed)
     }
 
-    async fn wait_in_line(&self) -> RetryGrant {
+    /// Waits until a retry may run, at most until `free_from`. Returns whether the budget has
+    /// postponed and then released it.
+    pub(crate) async fn acquire(&self, free_from: Tick) -> bool {
+        let patience = Tick::of(clock::now()).until(free_from);
+        let is_line_empty = self.line.try_lock().is_ok();
+        if patience.is_zero() || (is_line_empty && self.budget.lock().take_token()) {
+            return false;
+        }
+        timeout(patience, self.wait_in_line()).await.is_ok()
+    }
+
+    async fn wait_in_line(&self) {
         let _first_in_line = self.line.lock().await;
 
         loop {
             let tokens_earned = pin!(self.tokens_earned.notified());
             let now = Tick::of(clock::now());
-            let grant = self.budget.lock().request(now.0);
-            let RetryGrant::Postponed { until_ms } = grant else {
-                return grant;
-            };
-            let _ = timeout(now.until(Tick(until_ms)), tokens_earned).await;
+            if self.budget.lock().release(now.0) {
+                return;
+            }
+            let next_probe = Tick(self.budget.lock().next_probe_ms());
+            let _ = timeout(now.until(next_probe), tokens_earned).await;
         }
     }
 }

@@ -7,7 +7,6 @@ use std::time::Duration;
 use http::StatusCode;
 use parking_lot::Mutex;
 use slimfaas_kafka_record::Record;
-use slimfaas_model::queue::retry_budget::RetryGrant;
 use slimfaas_platform::clock::{self, Instant, Tick};
 use strum::IntoEnumIterator as _;
 use tokio::sync::{RwLock, Semaphore, SemaphorePermit};
@@ -52,8 +51,6 @@ pub(crate) struct Deliverer {
     pub(crate) gateway: Arc<GatewayClient>,
     /// Permits of the binding's concurrency limit.
     permits: Semaphore,
-    /// Limits retries to half of those permits, so that they leave room for first attempts.
-    retry_slots: Semaphore,
     budget: BindingBudget,
     /// Lock that lets only one record retry while the queue accepts none.
     retry_lock: tokio::sync::Mutex<()>,
@@ -72,7 +69,6 @@ impl Deliverer {
 
         Self {
             permits: Semaphore::new(gateway.binding.concurrency),
-            retry_slots: Semaphore::new((gateway.binding.concurrency / 2).max(1)),
             gateway,
             budget: BindingBudget::default(),
             retry_lock: tokio::sync::Mutex::default(),
@@ -88,10 +84,8 @@ impl Deliverer {
             record,
             partition,
             permit: None,
-            retry_slot: None,
             retries: RecordRetries::new(is_ordered),
             failing: None,
-            is_probe: false,
             attempts: 0,
             is_truncated: false,
         };
@@ -140,11 +134,8 @@ struct RecordDelivery<'a> {
     partition: &'a PartitionDeliveries,
     /// A permit of the binding's concurrency limit. It is kept from a failed call to the queue.
     permit: Option<SemaphorePermit<'a>>,
-    retry_slot: Option<SemaphorePermit<'a>>,
     retries: RecordRetries,
     failing: Option<FailingRecord<'a>>,
-    /// Whether the current attempt is a probe of the retry budget.
-    is_probe: bool,
     attempts: u32,
     /// Whether the last request lacked the record's key or one of its headers.
     is_truncated: bool,
@@ -253,7 +244,8 @@ impl RecordDelivery<'_> {
 
             let now = Tick::of(clock::now());
             self.failing = Some(self.deliverer.budget.record_failure(now));
-            let Some(retry) = self.retries.record_failure(failure, self.is_probe, now) else {
+            let successes = self.deliverer.budget.successes();
+            let Some(retry) = self.retries.record_failure(failure, successes, now) else {
                 return Err(result);
             };
 
@@ -294,19 +286,16 @@ impl RecordDelivery<'_> {
         self.wait_for_retry(retry, result.retry_after).await;
     }
 
-    /// Waits for the retry's delay, for the budget and for a slot. Other records proceed meanwhile.
+    /// Waits for the retry's delay and for the budget. Other records proceed meanwhile.
     async fn wait_for_retry(&mut self, retry: PlannedRetry, retry_after: Duration) {
         let deliverer = self.deliverer;
         self.permit = None;
         sleep(retry.delay.max(retry_after)).await;
 
-        let grant = deliverer.budget.acquire(retry.free_from).await;
-        self.is_probe = grant == Some(RetryGrant::Probe);
-        if self.is_probe {
+        self.retries.was_postponed = deliverer.budget.acquire(retry.free_from).await;
+        if self.retries.was_postponed {
             self.partition.needs_success.store(true, Ordering::Relaxed);
         }
-
-        self.retry_slot = deliverer.retry_slots.acquire().await.ok();
     }
 
     async fn acquire_permit(&mut self) {
@@ -326,7 +315,6 @@ impl RecordDelivery<'_> {
                 .send(kind, self.record, self.attempts),
         );
         let result = sending.await;
-        self.retry_slot = None;
         self.is_truncated = result.is_truncated;
         result
     }

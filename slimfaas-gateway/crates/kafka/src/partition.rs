@@ -129,8 +129,8 @@ impl Partition {
     }
 
     /// Ends the pause once half of the window is free, and returns whether it did. After a probe it
-    /// does so even if the window is full, which admits one record: its success pays for the
-    /// retries of the records that block the window.
+    /// does so even if the window is full, which admits one record: its success shows that the
+    /// records that block the window are bad, and not the function.
     pub(crate) fn try_resume(&mut self) -> bool {
         if !self.is_paused || self.is_blocked {
             return false;

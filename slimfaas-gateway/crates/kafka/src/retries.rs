@@ -1,7 +1,8 @@
 //! Decides whether a record that has failed is retried, and when. Pure.
 //!
 //! The rules are those of the queue: the first retry is free, and for an hour each further one
-//! needs the binding's retry budget.
+//! needs the binding's retry budget. A postponed record fills its partition's window, so its
+//! retries end if it fails again while others succeed. The function's queue then takes over.
 
 use std::time::Duration;
 
@@ -22,7 +23,7 @@ pub(crate) struct PlannedRetry {
 }
 
 /// The failed attempts of one record.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct RecordRetries {
     /// Whether later records of its key wait for this one.
     is_ordered: bool,
@@ -31,23 +32,26 @@ pub(crate) struct RecordRetries {
     counted_failures: u32,
     /// An hour after the first failure.
     postponement_end: Option<Tick>,
+    /// Whether the budget has postponed the current attempt.
+    pub(crate) was_postponed: bool,
+    /// The binding's successes at the last failure.
+    successes: u64,
 }
 
 impl RecordRetries {
     pub(crate) fn new(is_ordered: bool) -> Self {
         Self {
             is_ordered,
-            failures: 0,
-            counted_failures: 0,
-            postponement_end: None,
+            ..Self::default()
         }
     }
 
     /// Records a failed attempt, and plans the next one unless the retries are used up.
+    /// `successes` counts the records that the binding has delivered.
     pub(crate) fn record_failure(
         &mut self,
         failure: Failure,
-        is_probe: bool,
+        successes: u64,
         now: Tick,
     ) -> Option<PlannedRetry> {
         let postponement_end = *self
@@ -60,11 +64,13 @@ impl RecordRetries {
             Failure::Error => false,
         };
 
-        let is_exempt = is_probe || (asks_to_wait && now < postponement_end);
-        if !is_exempt {
+        let is_excused = asks_to_wait && now < postponement_end;
+        if !is_excused && !self.was_postponed {
             self.counted_failures += 1;
         }
-        if self.counted_failures > RETRIES {
+        let others_succeed = successes > std::mem::replace(&mut self.successes, successes);
+        let is_poison = !is_excused && self.was_postponed && others_succeed;
+        if is_poison || self.counted_failures > RETRIES {
             return None;
         }
 
@@ -109,7 +115,7 @@ mod tests {
     fn last_second(failure: Failure, is_ordered: bool) -> u64 {
         let mut retries = RecordRetries::new(is_ordered);
         let mut now = Tick(0);
-        while let Some(retry) = retries.record_failure(failure, false, now) {
+        while let Some(retry) = retries.record_failure(failure, 0, now) {
             now = now + retry.delay;
         }
         now.0 / 1000
@@ -130,31 +136,46 @@ mod tests {
     }
 
     #[test]
-    fn only_the_first_retry_is_free_and_probes_use_none() {
+    fn only_the_first_retry_is_free_and_postponed_ones_use_none() {
         let mut retries = RecordRetries::new(false);
-        let first = retries.record_failure(Failure::Error, false, Tick(0));
+        let first = retries.record_failure(Failure::Error, 0, Tick(0));
         assert_eq!(first.map(|retry| retry.free_from), Some(Tick(0)));
 
+        retries.was_postponed = true;
         for _ in 0..100 {
-            let next = retries.record_failure(Failure::Error, true, Tick(1000));
+            let next = retries.record_failure(Failure::Error, 0, Tick(1000));
             assert_eq!(next.map(|retry| retry.free_from), Some(HOUR));
+        }
+    }
+
+    #[test]
+    fn a_postponed_record_gives_way_if_it_fails_while_others_succeed() {
+        for (failure, is_retried) in [
+            (Failure::Error, false),
+            (Failure::Unavailable, true),
+            (Failure::Busy, true),
+        ] {
+            let mut retries = RecordRetries::new(true);
+            assert!(retries.record_failure(failure, 7, Tick(0)).is_some());
+            retries.was_postponed = true;
+            assert!(retries.record_failure(failure, 7, Tick(0)).is_some());
+
+            let next = retries.record_failure(failure, 8, Tick(0));
+            assert_eq!(next.is_some(), is_retried, "{failure:?}");
         }
     }
 
     #[test]
     fn renewed_retries_need_the_budget_for_another_hour() {
         let mut retries = RecordRetries::new(false);
-        while retries
-            .record_failure(Failure::Error, false, Tick(0))
-            .is_some()
-        {}
+        while retries.record_failure(Failure::Error, 0, Tick(0)).is_some() {}
 
         let expected = PlannedRetry {
             delay: Duration::from_secs(16),
             free_from: HOUR + POSTPONEMENT_DEFAULT,
         };
         assert_eq!(retries.renew(HOUR), expected);
-        let next = retries.record_failure(Failure::Error, false, HOUR);
+        let next = retries.record_failure(Failure::Error, 0, HOUR);
         assert_eq!(next, Some(expected));
     }
 }

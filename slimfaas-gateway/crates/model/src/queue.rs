@@ -1,5 +1,5 @@
 //! Queued calls: the stored [`request`], the outcome of its [`delivery`], the [`retry_budget`] of its
-//! client, and the status URL of the [`call`].
+//! function, and the status URL of the [`call`].
 
 pub mod call;
 pub mod delivery;

@@ -108,9 +108,7 @@ impl StoredContent {
                 "Wait until they expire, and shorten the retention of new ones with \
                  SlimFaas-Idempotency-Ttl, or ask an operator to enlarge the volume"
             }
-            Self::Results => {
-                "Read them, or ask the function's owner to shorten SlimFaas/ResultTtlSeconds"
-            }
+            Self::Results => "Read them, or ask the function's owner to set `WhenFull: DropOldest`",
         }
     }
 }

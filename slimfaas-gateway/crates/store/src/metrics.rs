@@ -2,13 +2,15 @@
 
 use std::time::Duration;
 
+use slimfaas_model::function::FunctionId;
 use slimfaas_model::net::client::ClientId;
-use slimfaas_model::spec::WhenFull;
 use slimfaas_platform::metrics::{Instruments, KeyValue, Reader, Series, function_labels};
 
 use crate::bodies::Bodies;
 use crate::raft::Store;
+use crate::state::queue::admission::Room;
 use crate::state::queue::call::Retained;
+use crate::state::queue::command::Limit;
 use crate::state::queue::function::FunctionQueue;
 use crate::status::{MemberStatus, ProblemKind};
 
@@ -163,12 +165,12 @@ fn register_queues(instruments: &Instruments, store: &Store) {
         )
         .amount(
             "slimfaas_function_queue_postponed_items",
-            "Queued requests whose retry waits for their client's retry budget.",
+            "Queued requests whose retry waits for their function's retry budget.",
             per_queue(|queue| queue.postponed),
         )
         .amount(
             "slimfaas_function_queue_awaiting_room_items",
-            "Queued requests that wait because their client has no room for further results.",
+            "Queued requests that wait until their client has read its results.",
             per_queue(|queue| queue.awaiting_room),
         )
         .gauge(
@@ -214,14 +216,11 @@ fn register_queues(instruments: &Instruments, store: &Store) {
 }
 
 fn observe_largest_client(store: &Store, series: &Series<'_>) {
-    let limits = store.quota();
     for queue in store.queues() {
         if queue.totals.enqueued > 0 || queue.retained.keys > 0 {
             let mut ratio: f64 = 0.0;
             for (client, _) in queue.holders.iter() {
-                let usage = store.usage(&queue.id, *client);
-                let unevictable = usage.after_eviction(WhenFull::Reject);
-                ratio = ratio.max(unevictable.client_share_used(&limits));
+                ratio = ratio.max(used_ratio(store, &queue.id, *client, Limit::ClientShare));
             }
             series.observe(&function_labels(&queue.id), ratio);
         }
@@ -232,10 +231,16 @@ fn observe_namespaces(store: &Store, series: &Series<'_>) {
     let mut queues = store.queues();
     queues.dedup_by(|one, other| one.id.namespace == other.id.namespace);
     for queue in queues {
-        let usage = store.usage(&queue.id, ClientId::Gateway);
-        let ratio = usage.tenant_share_used(&store.quota());
+        let ratio = used_ratio(store, &queue.id, ClientId::Gateway, Limit::NamespaceShare);
         series.observe(&[KeyValue::new("namespace", queue.id.namespace)], ratio);
     }
+}
+
+/// Returns the used part of a share, in the room in which it is larger.
+fn used_ratio(store: &Store, function: &FunctionId, client: ClientId, limit: Limit) -> f64 {
+    let usages = [Room::Calls, Room::Responses].map(|room| store.usage(room, function, client));
+    let [calls, responses] = usages.map(|usage| usage.used_ratio(&store.quota(), &[limit]));
+    calls.max(responses)
 }
 
 fn observe_oldest_ready(store: &Store, series: &Series<'_>) {

@@ -24,7 +24,7 @@ use slimfaas_store::state::queue::command::{Command, Enqueue, Reply, ScheduledWo
 use slimfaas_store::state::queue::request::LogPosition;
 use slimfaas_store::{Store, StoreError};
 
-use super::options::{new_id, policy};
+use super::options::new_id;
 use super::stats::AsyncStats;
 use crate::jobs::actions::{belongs_to_function, instants};
 use crate::jobs::worker::{SLEEP_MAX, SLEEP_MIN, schedule_time};
@@ -216,7 +216,6 @@ fn tick_command(
     let work = ScheduledWork::Call(Enqueue {
         id: new_id(),
         function: function.id.clone(),
-        policy: policy(&function.spec),
         request,
         // The store sets the position when it reads the command from the log.
         position: LogPosition::default(),

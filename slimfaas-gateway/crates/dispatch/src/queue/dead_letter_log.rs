@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use slimfaas_api::dead_letters::FailureReason;
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::queue::delivery::{self, ResponseClass};
 use slimfaas_platform::clock::{self, Instant};
 use slimfaas_store::state::queue::command::DeadRequest;
 use slimfaas_store::state::queue::request::{AttemptEnd, QueuedRequest};
@@ -109,12 +108,11 @@ pub fn failure_reason(queued: &QueuedRequest) -> FailureReason {
     };
 
     match attempt.end {
-        AttemptEnd::Status(status)
-        | AttemptEnd::RetryAfter { status, .. }
-        | AttemptEnd::Redirected { status, .. } => {
-            match delivery::classify(status, &queued.policy.retry_statuses) {
-                ResponseClass::TransientFailure => FailureReason::RetriesExhausted,
-                _ => FailureReason::NonRetryableResponse,
+        AttemptEnd::Status(_) | AttemptEnd::RetryAfter { .. } | AttemptEnd::Redirected { .. } => {
+            if queued.was_retryable {
+                FailureReason::RetriesExhausted
+            } else {
+                FailureReason::NonRetryableResponse
             }
         }
         AttemptEnd::Failed(_) | AttemptEnd::PeerLost => FailureReason::TransportError,

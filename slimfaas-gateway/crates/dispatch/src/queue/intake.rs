@@ -19,8 +19,7 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::net::client::{ClientId, Tenant};
 use slimfaas_model::queue::request::{BodyFile, PayloadHead, QueuedBody};
-use slimfaas_model::share::{self, Share, Tally};
-use slimfaas_model::spec::WhenFull;
+use slimfaas_model::share::{Share, Tally};
 use slimfaas_model::stats::BudgetState;
 use slimfaas_platform::clock;
 use slimfaas_proxy::budget::body::{BodyBudget, BodyGrant, Buffer};
@@ -31,14 +30,15 @@ use slimfaas_proxy::queued::{
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_registry::view::Function;
 use slimfaas_store::bodies::{Bodies, StoredBody, Upload, UploadError};
-use slimfaas_store::state::queue::call::{CallOptions, IdempotencyKey, ResultRetention};
+use slimfaas_store::state::queue::admission::{self, Room};
+use slimfaas_store::state::queue::call::{IdempotencyKey, ResultRetention};
 use slimfaas_store::state::queue::command::{Command, Enqueue, NewCall, QueueQuota, Reply};
 use slimfaas_store::state::queue::request::LogPosition;
 use slimfaas_store::{REQUEST_OVERHEAD_BYTES, Store, StoreError};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
-use super::options::{self, policy};
+use super::options;
 use super::rejection::{store_full, store_rejection};
 use crate::queue::stats::AsyncStats;
 
@@ -58,9 +58,6 @@ const UPLOAD_STEP_BYTES: u64 = 256 << 10;
 
 /// Interval at which an upload checks that it leaves room for others, also while it is stalled.
 const HEADROOM_INTERVAL: Duration = Duration::from_millis(100);
-
-/// Size assumed for a body that does not exist yet.
-const EMPTY_BODY_BYTES: u64 = 0;
 
 /// The handle through which the proxy stores requests and events.
 #[derive(Clone)]
@@ -84,24 +81,6 @@ struct IntakeShared {
     /// Makes ids unpredictable: keyed at random in each process.
     entropy: RandomState,
     count: AtomicU64,
-}
-
-/// A client that asks for room in a function's queue.
-#[derive(Clone, Copy)]
-struct Applicant<'a> {
-    queue: &'a FunctionId,
-    client: ClientId,
-    when_full: WhenFull,
-}
-
-impl<'a> Applicant<'a> {
-    fn of(function: &'a Function, client: ClientId) -> Self {
-        Self {
-            queue: &function.id,
-            client,
-            when_full: function.spec.async_options.when_full,
-        }
-    }
 }
 
 /// Bytes of the encoded requests that are being proposed, with their overhead.
@@ -226,33 +205,34 @@ impl IntakeShared {
     /// Returns [`Self::body_bytes_max`] for a body that is stored in the queues of `copies`
     /// functions.
     fn copied_body_bytes_max(&self, head_bytes: u64, copies: u64) -> u64 {
-        let quota = self.quota();
-        let in_queue = share::largest_share(quota.function_bytes);
-        let of_tenant = share::largest_share(quota.total_bytes);
-        let in_store = share::largest_share(of_tenant) / copies.max(1);
-
         let overhead = head_bytes + REQUEST_OVERHEAD_BYTES;
-        let room = in_queue.min(in_store).saturating_sub(overhead);
+        let room = admission::call_bytes_max(&self.quota(), copies).saturating_sub(overhead);
         room.min(self.body_bytes)
     }
 
     /// Checks that a request can be admitted whose body is not on the disk yet.
-    fn check_room(&self, applicant: Applicant<'_>, body_bytes: u64) -> Result<(), Rejection> {
+    fn check_room(
+        &self,
+        function: &FunctionId,
+        client: ClientId,
+        body_bytes: u64,
+    ) -> Result<(), Rejection> {
         let written_bytes = 0;
-        self.check_room_for_upload(applicant, body_bytes, written_bytes)
+        self.check_room_for_upload(function, client, body_bytes, written_bytes)
     }
 
     /// Checks that a body can be admitted of which `written_bytes` are already on the disk.
     fn check_room_for_upload(
         &self,
-        applicant: Applicant<'_>,
+        function: &FunctionId,
+        client: ClientId,
         body_bytes: u64,
         written_bytes: u64,
     ) -> Result<(), Rejection> {
         self.store.check_accepting().map_err(store_rejection)?;
 
         let bytes = body_bytes.saturating_add(REQUEST_OVERHEAD_BYTES);
-        self.check_limits(&self.proposing.lock(), applicant, bytes)?;
+        self.check_limits(&self.proposing.lock(), function, client, bytes)?;
 
         let unwritten_bytes = body_bytes.saturating_sub(written_bytes);
         if self.store.has_room(unwritten_bytes) {
@@ -267,15 +247,10 @@ impl IntakeShared {
     fn check_limits(
         &self,
         proposing: &ProposedBytes,
-        applicant: Applicant<'_>,
+        function: &FunctionId,
+        client: ClientId,
         bytes: u64,
     ) -> Result<(), Rejection> {
-        let Applicant {
-            queue: function,
-            client,
-            when_full,
-        } = applicant;
-
         // Proposals wait in memory, so a slow store must push back before they exhaust it.
         let tenant = client.tenant(&function.namespace);
         let by_tenant = proposing.by_tenant.held(&tenant);
@@ -285,15 +260,18 @@ impl IntakeShared {
             return Err(store_rejection(StoreError::Busy));
         }
 
-        let mut usage = self.store.usage(function, client).after_eviction(when_full);
+        let mut usage = self
+            .store
+            .usage(Room::Calls, function, client)
+            .after_eviction();
         let quota = self.quota();
         let for_function = proposing.by_function.held(function);
         let own = by_client.min(for_function);
         let queue = Share::new(quota.function_bytes, usage.queue.total().bytes);
-        usage.store.bytes += proposing.total;
-        usage.tenant.pending.bytes += by_tenant;
-        usage.queue.pending.bytes += own + expected_growth(queue, for_function - own);
-        usage.client.pending.bytes += own;
+        usage.store.calls.bytes += proposing.total;
+        usage.tenant.calls.bytes += by_tenant;
+        usage.queue.calls.bytes += own + expected_growth(queue, for_function - own);
+        usage.client.calls.bytes += own;
 
         match usage.limit_reached(&quota, bytes) {
             Some(limit) => Err(store_full(&self.store, function, client, limit)),
@@ -305,7 +283,8 @@ impl IntakeShared {
     /// of the returned bytes is dropped, since a proposal can outlive its client's connection.
     fn admit(
         self: &Arc<Self>,
-        applicant: Applicant<'_>,
+        function: &FunctionId,
+        client: ClientId,
         head: PayloadHead,
         body: &QueuedBody,
     ) -> Result<Bytes, Rejection> {
@@ -329,14 +308,14 @@ impl IntakeShared {
         // is not reserved here, since its upload has a budget of its own.
         let reserved_bytes = encoded.len() as u64 + REQUEST_OVERHEAD_BYTES;
         let mut proposing = self.proposing.lock();
-        self.check_limits(&proposing, applicant, reserved_bytes + file_bytes)?;
-        proposing.add(applicant.queue, applicant.client, reserved_bytes);
+        self.check_limits(&proposing, function, client, reserved_bytes + file_bytes)?;
+        proposing.add(function, client, reserved_bytes);
         drop(proposing);
 
         Ok(Bytes::from_owner(ProposedRequest {
             intake: Arc::clone(self),
-            function: applicant.queue.clone(),
-            client: applicant.client,
+            function: function.clone(),
+            client,
             encoded,
         }))
     }
@@ -380,27 +359,6 @@ impl IntakeShared {
         }
     }
 
-    /// Checks that the queue of a call's callback has room for an empty request. The size of the
-    /// response that the callback will carry is unknown.
-    fn check_callback_room(
-        &self,
-        applicant: Applicant<'_>,
-        options: Option<&CallOptions>,
-    ) -> Result<(), Rejection> {
-        let Some(callback) = options.and_then(|options| options.callback.as_ref()) else {
-            return Ok(());
-        };
-
-        let queue = &callback.queue;
-        let client = applicant.client.passed_on(applicant.queue, queue);
-        let receiver = Applicant {
-            queue,
-            client,
-            ..applicant
-        };
-        self.check_room(receiver, EMPTY_BODY_BYTES)
-    }
-
     /// Admits and stores a request, unless one with its idempotency key was stored before. `file`
     /// is its body if that was too large to be stored inline.
     async fn propose(
@@ -437,10 +395,7 @@ impl IntakeShared {
         )
         .await;
 
-        let applicant = Applicant::of(&function, client);
-        let admission = self
-            .check_callback_room(applicant, options.as_deref())
-            .and_then(|()| self.admit(applicant, request.head, &body));
+        let admission = self.admit(&function.id, client, request.head, &body);
         // The encoded request has a copy, so the body's memory is released before the wait.
         drop(body);
 
@@ -449,7 +404,6 @@ impl IntakeShared {
                 let enqueue = Enqueue {
                     id,
                     function: function.id.clone(),
-                    policy: policy(&function.spec),
                     request: payload,
                     // The store sets the position when it reads the command from the log.
                     position: LogPosition::default(),
@@ -569,7 +523,7 @@ impl Intake for QueueIntake {
         client: ClientId,
         bytes: u64,
     ) -> Result<(), Rejection> {
-        self.0.check_room(Applicant::of(function, client), bytes)
+        self.0.check_room(&function.id, client, bytes)
     }
 
     fn store(&self, request: Accepted) -> IntakeFuture<'_, Receipt> {
@@ -730,7 +684,8 @@ impl Uploading {
 
         // Other requests may have been stored meanwhile.
         self.intake.check_room_for_upload(
-            Applicant::of(&self.function, self.client),
+            &self.function.id,
+            self.client,
             self.written,
             self.written,
         )?;

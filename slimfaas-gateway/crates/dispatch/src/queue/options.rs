@@ -19,16 +19,6 @@ use slimfaas_store::state::queue::request::{Policy, RETRIES_MAX};
 
 use crate::random::random;
 
-/// Timeout of a callback to another server.
-const CALLBACK_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Delays before its retries, in seconds: about four hours in all.
-const CALLBACK_RETRY_SECS: [u64; 14] = [
-    1, 2, 4, 8, 15, 30, 60, 120, 300, 600, 1800, 3600, 3600, 3600,
-];
-
-const CALLBACK_RETRY_STATUSES: [u16; 6] = [408, 429, 500, 502, 503, 504];
-
 /// Maximum wait for the correction of the log time after a start, and its poll interval.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(2);
 const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -42,6 +32,7 @@ pub(super) fn new_id() -> RequestId {
 
 pub(super) fn policy(spec: &FunctionSpec) -> Policy {
     let calls = &spec.async_calls;
+    let interval = spec.async_options.request_interval.unwrap_or_default();
     Policy {
         timeout_ms: millis(calls.http_timeout),
         retry_delays_ms: calls
@@ -59,6 +50,8 @@ pub(super) fn policy(spec: &FunctionSpec) -> Policy {
             .collect(),
         postponement_ms: millis(spec.async_options.postponement),
         when_full: spec.async_options.when_full,
+        interval_us: u64::try_from(interval.as_micros()).unwrap_or(u64::MAX),
+        result_ttl_ms: millis(spec.durable.result_ttl),
     }
 }
 
@@ -171,7 +164,6 @@ fn callback_target(called: &Function, receiver: CallbackReceiver) -> CallbackTar
             id: new_id(),
             queue: function.id.clone(),
             target,
-            policy: policy(&function.spec),
             is_internal,
             context: Vec::new(),
         },
@@ -179,21 +171,9 @@ fn callback_target(called: &Function, receiver: CallbackReceiver) -> CallbackTar
             id: new_id(),
             queue: called.id.part(StoredPart::Callbacks),
             target: url,
-            policy: server_callback_policy(&called.spec),
             is_internal: false,
             context: Vec::new(),
         },
-    }
-}
-
-/// Returns the policy of a callback to another server. The retry budget and `WhenFull` are those of the
-/// function whose response it carries.
-fn server_callback_policy(spec: &FunctionSpec) -> Policy {
-    Policy {
-        timeout_ms: millis(CALLBACK_TIMEOUT),
-        retry_delays_ms: CALLBACK_RETRY_SECS.map(|secs| secs * 1000).to_vec(),
-        retry_statuses: CALLBACK_RETRY_STATUSES.to_vec(),
-        ..policy(spec)
     }
 }
 
@@ -232,6 +212,7 @@ mod tests {
             retry_statuses: vec![500],
             postponement_ms: 3_600_000,
             when_full: WhenFull::Reject,
+            ..Policy::default()
         };
         let spec = FunctionSpec {
             async_calls: calls,

@@ -4,6 +4,7 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::net::client::ClientId;
 use slimfaas_proxy::queued::LOGGED_BODY_BYTES_MAX;
 use slimfaas_proxy::rejection::{FullStore, Rejection, StorePart, StoredContent};
+use slimfaas_store::state::queue::admission::Room;
 use slimfaas_store::state::queue::command::Limit;
 use slimfaas_store::state::queue::share::QueueHolding;
 use slimfaas_store::status::ProblemKind;
@@ -35,24 +36,27 @@ pub(super) fn store_full(
     client: ClientId,
     limit: Limit,
 ) -> Rejection {
-    let usage = store.usage(function, client);
+    let usage = store.usage(Room::Calls, function, client);
     let quota = store.quota();
-    let own = usage.client.total().bytes;
+    let own = usage.client.calls.bytes;
     let everywhere = usage.client + usage.elsewhere;
-    let of_tenant = usage.tenant.total().bytes;
+    let of_tenant = usage.tenant.calls.bytes;
+    let queue_used = usage.used_ratio(&quota, &[Limit::FunctionRequests, Limit::FunctionBytes]);
+    let tenant_used = usage.used_ratio(&quota, &[Limit::NamespaceShare]);
+    let store_used = usage.used_ratio(&quota, &[Limit::TotalRequests, Limit::TotalBytes]);
 
     // A share shrinks with the one that contains it, so the limit alone does not tell the cause.
-    let (part, holding) = if usage.is_queue_fuller_than_tenant(&quota) {
-        if own > usage.queue.total().bytes / 2 || (limit == Limit::ClientShare && own > 0) {
+    let (part, holding) = if queue_used >= tenant_used.max(store_used) {
+        if own > usage.queue.calls.bytes / 2 || (limit == Limit::ClientShare && own > 0) {
             (StorePart::ClientShare, usage.client)
         } else {
             (StorePart::Queue, usage.queue)
         }
-    } else if of_tenant < usage.store.bytes / 2 && usage.tenant_share_used(&quota) < 0.5 {
+    } else if of_tenant < usage.store.calls.bytes / 2 && tenant_used < 0.5 {
         return Rejection::StoreCrowded;
     } else if matches!(client, ClientId::Tenant(_)) {
         (StorePart::ClientNamespaceShare, usage.tenant)
-    } else if everywhere.total().bytes > of_tenant / 2 {
+    } else if everywhere.calls.bytes > of_tenant / 2 {
         (StorePart::ClientStoreShare, everywhere)
     } else {
         (StorePart::NamespaceShare, usage.tenant)
@@ -69,7 +73,7 @@ pub(super) fn store_full(
 /// Returns the kind of data that takes most bytes. A tie, as in an empty queue, names the calls.
 fn largest_content(holding: &QueueHolding) -> StoredContent {
     let contents = [
-        (StoredContent::Results, holding.unread_results),
+        (StoredContent::Results, holding.statuses()),
         (StoredContent::Keys, holding.keys),
         (StoredContent::DeadLetters, holding.dead_letters),
         (StoredContent::Calls, holding.pending + holding.deferred),

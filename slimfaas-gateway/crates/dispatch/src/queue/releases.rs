@@ -1,4 +1,4 @@
-//! Notices when a function has a new release, which refills the retry budgets of its clients.
+//! Notices when a function has a new release, which refills its retry budget.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

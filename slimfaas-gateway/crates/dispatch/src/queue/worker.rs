@@ -34,6 +34,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::MissedTickBehavior;
 
 use super::dead_letter_log::DeadLetterLog;
+use super::options;
 use super::releases::{ReleaseFacts, ReleaseTracker};
 use super::response::Recorder;
 use super::stats::AsyncStats;
@@ -89,45 +90,6 @@ impl AttemptKey {
             attempt: assignment.attempt,
         }
     }
-}
-
-/// The limits on the deliveries of a function's queue.
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
-struct QueueCapacity {
-    /// The concurrency limit. With no slots, requests stay queued.
-    slots: u32,
-    /// The rate limit, as microseconds between two attempts; zero for no limit.
-    interval_us: u64,
-}
-
-impl QueueCapacity {
-    fn of_queue(queue: &FunctionQueue) -> Self {
-        Self {
-            slots: queue.slots,
-            interval_us: queue.rate_limit.interval_us,
-        }
-    }
-
-    fn of_function(function: &Function) -> Self {
-        let slots = function.spec.queue_concurrency(function.replicas_ready());
-        // The store forgets an empty queue without slots, and with it the rate limit.
-        if slots == 0 {
-            return Self::default();
-        }
-
-        let interval = function.spec.async_options.request_interval;
-        let interval_us = interval.unwrap_or_default().as_micros();
-        Self {
-            slots,
-            interval_us: u64::try_from(interval_us).unwrap_or(u64::MAX),
-        }
-    }
-}
-
-/// A proposal in progress that changes the capacity of a function's queue.
-struct CapacityProposal {
-    capacity: QueueCapacity,
-    task: AbortHandle,
 }
 
 /// The sources of the changes after which demand and slots must be updated.
@@ -300,7 +262,8 @@ pub struct QueueWorker {
     next_core: usize,
     attempts: JoinSet<AttemptKey>,
     running_attempts: BTreeMap<AttemptKey, AbortHandle>,
-    proposed_capacities: BTreeMap<FunctionId, CapacityProposal>,
+    /// The proposals in progress that configure a queue.
+    configuring: BTreeMap<FunctionId, AbortHandle>,
     /// Functions to update even if unchanged, such as those whose proposal has ended.
     stale_functions: BTreeSet<FunctionId>,
     /// Functions that have requests to deliver.
@@ -331,7 +294,7 @@ impl QueueWorker {
             next_core: 0,
             attempts: JoinSet::new(),
             running_attempts: BTreeMap::new(),
-            proposed_capacities: BTreeMap::new(),
+            configuring: BTreeMap::new(),
             stale_functions: BTreeSet::new(),
             busy_functions: BTreeSet::new(),
             proposals: JoinSet::new(),
@@ -439,8 +402,8 @@ impl QueueWorker {
 
     fn collect_finished_proposals(&mut self) {
         let finished = self
-            .proposed_capacities
-            .extract_if(.., |_, proposal| proposal.task.is_finished());
+            .configuring
+            .extract_if(.., |_, proposal| proposal.is_finished());
         self.stale_functions
             .extend(finished.map(|(function, _)| function));
     }
@@ -617,7 +580,7 @@ impl QueueWorker {
     }
 
     /// Publishes the demand of each function whose queue or replicas have changed. The leader also
-    /// adjusts the concurrency limits of their queues.
+    /// gives their queues the present concurrency limits and policies.
     fn update_demand_and_slots(&mut self) {
         let changed_ids = self.take_changed_functions();
         let view = Arc::clone(&self.registry.view());
@@ -647,12 +610,12 @@ impl QueueWorker {
 
             self.watch_release(&id, function.map(Arc::as_ref), queue.as_ref());
             if self.is_leader {
-                self.reconcile_capacity(id, function.map(Arc::as_ref), queue.as_ref());
+                self.reconcile_settings(id, function.map(Arc::as_ref), queue.as_ref());
             }
         }
     }
 
-    /// Proposes to refill the retry budgets of a function that has a new release. If the proposal
+    /// Proposes to refill the retry budget of a function that has a new release. If the proposal
     /// fails, the next probe finds the recovery.
     fn watch_release(
         &mut self,
@@ -677,23 +640,46 @@ impl QueueWorker {
         }
     }
 
-    /// Proposes the capacity that a function needs, if its queue has another.
-    fn reconcile_capacity(
+    /// Proposes the slots and the policy of a function, if its queue has others.
+    fn reconcile_settings(
         &mut self,
         id: FunctionId,
         function: Option<&Function>,
         queue: Option<&FunctionQueue>,
     ) {
         // Requests stay queued until the function exists and serves.
-        let desired = match function {
-            Some(function) if function.takes_queued_calls() => QueueCapacity::of_function(function),
-            _ => QueueCapacity::default(),
+        let slots = match function {
+            Some(function) if function.takes_queued_calls() => {
+                function.spec.queue_concurrency(function.replicas_ready())
+            }
+            _ => 0,
+        };
+        let policy = match (function, queue) {
+            (Some(function), _) => options::policy(&function.spec),
+            (None, Some(queue)) => queue.policy.clone(),
+            (None, None) => return,
         };
 
-        let current = queue.map(QueueCapacity::of_queue).unwrap_or_default();
-        if desired != current {
-            self.propose_capacity(id, desired);
+        let is_current = match queue {
+            Some(queue) => queue.slots == slots && queue.policy == policy,
+            // The store forgets an empty queue without slots.
+            None => slots == 0,
+        };
+        // The end of a proposal in progress causes another update.
+        if is_current || self.configuring.contains_key(&id) {
+            return;
         }
+
+        let store = self.store.clone();
+        let command = Command::Configure {
+            function: id.clone(),
+            slots,
+            policy,
+        };
+        let task = self
+            .proposals
+            .spawn(async move { propose_once(&store, command).await });
+        self.configuring.insert(id, task);
     }
 
     /// Returns the functions that have changed since the last call. A new leader gets all of them.
@@ -741,30 +727,6 @@ impl QueueWorker {
         } else if pending > 0 {
             self.wake.called(function, Tick::of(clock::now()));
         }
-    }
-
-    fn propose_capacity(&mut self, id: FunctionId, capacity: QueueCapacity) {
-        if let Some(proposal) = self.proposed_capacities.get(&id) {
-            if proposal.capacity == capacity {
-                return;
-            }
-            proposal.task.abort();
-        }
-
-        let function = id.clone();
-        let QueueCapacity { slots, interval_us } = capacity;
-        let command = Command::Capacity {
-            function,
-            slots,
-            interval_us,
-        };
-
-        let store = self.store.clone();
-        let task = self
-            .proposals
-            .spawn(async move { propose_once(&store, command).await });
-        self.proposed_capacities
-            .insert(id, CapacityProposal { capacity, task });
     }
 }
 

@@ -1,9 +1,10 @@
-//! The retry budget, which slows down the retries of a client whose calls keep failing.
+//! The retry budget, which slows down the retries of a function whose calls keep failing.
 //!
 //! Pure. A call's first attempt and its first retry are free. Each further retry costs a token, and
-//! successes earn tokens, as in Finagle, linkerd and gRPC. Without a token, single retries are sent
-//! as *probes*, ever more rarely. The budget only postpones: its user runs a call's remaining
-//! retries once the call has been failing for [`POSTPONEMENT_DEFAULT`].
+//! successes earn tokens, as in Finagle, linkerd and gRPC. Without a token, a retry is *postponed*.
+//! Tokens release postponed retries, and so do single *probes*, ever more rarely. The budget only
+//! postpones: its user runs a call's remaining retries once the call has been failing for
+//! [`POSTPONEMENT_DEFAULT`].
 
 use std::time::Duration;
 
@@ -21,7 +22,7 @@ const PROBE_INTERVAL_DIVISOR: u64 = 4;
 const PROBE_INTERVAL_MIN_MS: u64 = 1000;
 
 record! {
-    /// The retry budget of one client of a function. Times are milliseconds of any monotonic clock.
+    /// The retry budget of one function. Times are milliseconds of any monotonic clock.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct RetryBudget {
         tokens: u64,
@@ -29,20 +30,6 @@ record! {
         failing_since_ms: Option<u64>,
         next_probe_ms: u64,
     }
-}
-
-/// The budget's decision on a retry that is not free.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RetryGrant {
-    /// A token has paid for the retry.
-    Token,
-    /// The retry may run as a probe, whose failure uses none of the call's retries.
-    Probe,
-    /// The retry must wait for a success, or for the next probe.
-    Postponed {
-        /// Time of the next probe, in milliseconds.
-        until_ms: u64,
-    },
 }
 
 impl Default for RetryBudget {
@@ -56,22 +43,36 @@ impl Default for RetryBudget {
 }
 
 impl RetryBudget {
-    /// Decides on a retry that is due and not free, and deducts its cost.
-    pub fn request(&mut self, now_ms: u64) -> RetryGrant {
-        if self.tokens > 0 {
-            self.tokens -= 1;
-            return RetryGrant::Token;
+    /// Pays for a retry. Returns false if no token is left.
+    pub fn take_token(&mut self) -> bool {
+        let has_token = self.tokens > 0;
+        self.tokens = self.tokens.saturating_sub(1);
+        has_token
+    }
+
+    /// Returns whether a postponed retry may run now, for a token or as a probe.
+    pub fn release(&mut self, now_ms: u64) -> bool {
+        if self.take_token() {
+            return true;
         }
         if now_ms < self.next_probe_ms {
-            return RetryGrant::Postponed {
-                until_ms: self.next_probe_ms,
-            };
+            return false;
         }
 
         let failing_ms = now_ms.saturating_sub(self.failing_since_ms.unwrap_or(now_ms));
         let interval_ms = (failing_ms / PROBE_INTERVAL_DIVISOR).max(PROBE_INTERVAL_MIN_MS);
         self.next_probe_ms = now_ms.saturating_add(interval_ms);
-        RetryGrant::Probe
+        true
+    }
+
+    /// Returns the time of the next probe, in milliseconds.
+    pub fn next_probe_ms(&self) -> u64 {
+        self.next_probe_ms
+    }
+
+    /// Returns whether an attempt has failed since the last success.
+    pub fn is_failing(&self) -> bool {
+        self.failing_since_ms.is_some()
     }
 
     /// Records that no call is failing, although none has succeeded: they have become dead letters.
@@ -92,11 +93,10 @@ impl RetryBudget {
         self.failing_since_ms.get_or_insert(now_ms);
     }
 
-    /// Records the success of a call, which has `earned` tokens. They accumulate only until the
-    /// budget is full, or has one for each of the `postponed` retries.
-    pub fn record_success(&mut self, earned: u64, postponed: u64) {
+    /// Records the success of a call, which earns a token and allows a probe at once.
+    pub fn record_success(&mut self) {
         *self = Self {
-            tokens: (self.tokens + earned).min(TOKENS_FULL.max(postponed)),
+            tokens: (self.tokens + 1).min(TOKENS_FULL),
             ..Self::default()
         };
     }
@@ -106,12 +106,9 @@ impl RetryBudget {
 mod tests {
     use super::*;
 
-    /// Counts the retries that tokens pay for. The request that finds none takes a probe.
+    /// Counts the postponed retries that are released at `now_ms`.
     fn spend(budget: &mut RetryBudget, now_ms: u64) -> usize {
-        let grants = std::iter::repeat_with(|| budget.request(now_ms));
-        grants
-            .take_while(|grant| *grant == RetryGrant::Token)
-            .count()
+        (0..100).take_while(|_| budget.release(now_ms)).count()
     }
 
     #[test]
@@ -120,7 +117,7 @@ mod tests {
             let mut budget = RetryBudget::default();
             budget.record_failure(0, retries);
 
-            assert_eq!(spend(&mut budget, 0), tokens);
+            assert_eq!(spend(&mut budget, 0), tokens + 1);
         }
     }
 
@@ -130,12 +127,9 @@ mod tests {
         budget.record_failure(0, 3);
         spend(&mut budget, 2000);
 
-        for (now_ms, expected) in [
-            (2999, RetryGrant::Postponed { until_ms: 3000 }),
-            (40_000, RetryGrant::Probe),
-            (40_000, RetryGrant::Postponed { until_ms: 50_000 }),
-        ] {
-            assert_eq!(budget.request(now_ms), expected);
+        for (now_ms, probes, next_ms) in [(2999, 0, 3000), (40_000, 1, 50_000)] {
+            assert_eq!(spend(&mut budget, now_ms), probes);
+            assert_eq!(budget.next_probe_ms(), next_ms);
         }
     }
 
@@ -148,21 +142,20 @@ mod tests {
         budget.record_pause();
         budget.record_failure(41_000, 3);
 
-        assert_eq!(budget.request(41_000), RetryGrant::Probe);
-        let next = RetryGrant::Postponed { until_ms: 42_000 };
-        assert_eq!(budget.request(41_000), next);
+        assert_eq!(spend(&mut budget, 41_000), 1);
+        assert_eq!(budget.next_probe_ms(), 42_000);
     }
 
     #[test]
-    fn successes_earn_tokens_for_ten_retries_or_those_that_wait() {
-        for (successes, postponed, tokens) in [(1, 0, 3), (100, 0, 10), (100, 50, 50)] {
+    fn successes_earn_up_to_ten_tokens_and_a_probe() {
+        for (successes, tokens) in [(1, 1), (100, 10)] {
             let mut budget = RetryBudget::default();
             spend(&mut budget, 0);
             for _ in 0..successes {
-                budget.record_success(3, postponed);
+                budget.record_success();
             }
 
-            assert_eq!(spend(&mut budget, 0), tokens);
+            assert_eq!(spend(&mut budget, 0), tokens + 1);
         }
     }
 }

@@ -28,7 +28,7 @@ use super::state_database::StateImage;
 use super::worker::StoreWorker;
 use crate::budget::REQUEST_BYTES_MAX;
 use crate::filesystem;
-use crate::state::queue::admission::StoreUsage;
+use crate::state::queue::admission::{Room, StoreUsage};
 use crate::state::queue::command::{Command, QueueQuota, Reply};
 use crate::state::queue::function::FunctionQueue;
 use crate::state::queue::request::PeerRun;
@@ -533,20 +533,18 @@ impl Store {
         self.shared().totals()
     }
 
-    /// Returns [`Store::totals`] as it counts against the limits.
+    /// Returns the data in the room for calls.
     pub fn stored(&self) -> Amount {
-        let (count, bytes) = self.totals();
-        Amount { count, bytes }
+        self.shared().queues.lock().ledger.store.calls
     }
 
     /// Returns the data that counts against the shares of a client of `function`. Only the largest
     /// holders of each queue are known here, whereas the state machine knows every client.
-    pub fn usage(&self, function: &FunctionId, client: ClientId) -> StoreUsage {
+    pub fn usage(&self, room: Room, function: &FunctionId, client: ClientId) -> StoreUsage {
         let tenant = client.tenant(&function.namespace);
-        let stored = self.stored();
         let queues = self.shared().queues.lock();
         let queue = queues.functions.get(function);
-        StoreUsage::new(stored, &queues.ledger, queue, tenant, client)
+        StoreUsage::new(room, &queues.ledger, queue, tenant, client)
     }
 
     /// Returns the limits of the queue that are in force: those that every member can hold.

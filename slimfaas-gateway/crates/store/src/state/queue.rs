@@ -12,7 +12,6 @@ pub mod command;
 mod flow;
 pub mod function;
 pub(crate) mod ledger;
-pub mod pace;
 pub(crate) mod plan;
 pub mod request;
 pub(crate) mod retry;

@@ -16,6 +16,16 @@ record! {
 }
 
 impl Amount {
+    /// Describes one item of this size.
+    pub(super) fn item(bytes: u64) -> Self {
+        Self { count: 1, bytes }
+    }
+
+    /// Describes data whose number has no limit.
+    pub(super) fn bytes(bytes: u64) -> Self {
+        Self { count: 0, bytes }
+    }
+
     pub(super) fn add_item(&mut self, bytes: u64) {
         self.count += 1;
         self.bytes += bytes;

@@ -21,9 +21,10 @@ pub enum StateTable {
     QueuedRequests = 3,
     /// Request id → its encoded head and body, if its log entry was purged.
     Requests = 4,
-    /// Flow, class, failures, sequence number → request that waits for a slot or the retry budget.
+    /// Flow, class, sequence number → request that waits for a slot. A function's postponed retries
+    /// follow its flows.
     Ready = 5,
-    /// Peer, sequence number → request that the peer is delivering.
+    /// End of its lease, sequence number → request that a peer is delivering.
     Held = 6,
     /// Time, sequence number → request whose timer is due then, or the key or result that expires
     /// then.
@@ -55,9 +56,9 @@ pub enum StateTable {
     Holdings = 19,
     /// Function's number, kind, client, sequence number → dead letter, idempotency key or result.
     Finished = 20,
-    /// Flow → its counters and its retry budget.
+    /// Flow → its counters.
     Flows = 21,
-    /// Function's number, class, attempts in flight, last turn → flow that has a ready request.
+    /// Function's number, attempts in flight, last turn → flow that has a ready request.
     Turns = 22,
 }
 

@@ -18,8 +18,8 @@ use slimfaas_store::bodies::{StoredBody, UploadError};
 use slimfaas_store::state::queue::command::{Command, NewCall, Reply};
 
 use super::{
-    Admission, Applicant, IntakeShared, NotStored, STORE_TIMEOUT, UPLOAD_STEP_BYTES,
-    budget_rejection, receipt_if_duplicate, upload_memory, upload_rejection,
+    Admission, IntakeShared, NotStored, STORE_TIMEOUT, UPLOAD_STEP_BYTES, budget_rejection,
+    receipt_if_duplicate, upload_memory, upload_rejection,
 };
 use crate::queue::rejection::{store_full, store_rejection};
 
@@ -127,8 +127,7 @@ impl IntakeShared {
                 }
             } else {
                 for request in &requests {
-                    let applicant = Applicant::of(&request.function, request.client);
-                    self.check_room(applicant, body.bytes())?;
+                    self.check_room(&request.function.id, request.client, body.bytes())?;
                 }
                 self.upload_copies(&body, &ids, &mut buffer, &mut unproposed.0)
                     .await?;

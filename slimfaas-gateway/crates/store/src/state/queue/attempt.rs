@@ -11,7 +11,7 @@ use crate::state::error_text;
 pub const RETRIES_MAX: usize = 64;
 
 record! {
-    /// Delivery policy of a request, from the annotations that its function had when it was queued.
+    /// The present settings of a function, which apply to all requests in its queue.
     #[derive(Clone, Debug, Default, PartialEq, Eq)]
     pub struct Policy {
         /// Timeout in milliseconds from sending the request to the end of the response, and from a
@@ -23,8 +23,28 @@ record! {
         pub retry_statuses: Vec<u16>,
         /// Milliseconds from the first failure for which the retry budget applies; zero for none.
         pub postponement_ms: u64,
-        /// Whether the client's finished data makes room for the request and its response.
+        /// Whether the client's finished data makes room for its new requests and responses.
         pub when_full: WhenFull,
+        /// Minimum time between the starts of two attempts, in microseconds; zero for no limit.
+        pub interval_us: u64,
+        /// Retention of new results in milliseconds; zero if new calls keep none.
+        pub result_ttl_ms: u64,
+    }
+}
+
+impl Policy {
+    /// Returns the policy of callbacks to other servers, whose retries take about four hours. They
+    /// have no retry budget, since one server's failures say nothing about another.
+    pub(super) fn of_callbacks() -> Self {
+        let delays_secs = [
+            1, 2, 4, 8, 15, 30, 60, 120, 300, 600, 1800, 3600, 3600, 3600,
+        ];
+        Self {
+            timeout_ms: 30_000,
+            retry_delays_ms: delays_secs.map(|secs| secs * 1000).to_vec(),
+            retry_statuses: vec![408, 429, 500, 502, 503, 504],
+            ..Self::default()
+        }
     }
 }
 

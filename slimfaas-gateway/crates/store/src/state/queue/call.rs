@@ -1,14 +1,18 @@
 //! Durable calls: the options of a queued request, and the rows that outlive it.
 
 use bytes::Bytes;
-use slimfaas_model::codec::{fixed, record, tagged};
+use slimfaas_model::codec::{Codec, fixed, record, tagged};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::net::client::ClientId;
 use slimfaas_model::queue::call::CallSecret;
 use slimfaas_model::queue::request::BodyFile;
 
-use crate::state::queue::attempt::{AttemptEnd, Policy};
+use crate::state::queue::attempt::AttemptEnd;
+use crate::state::queue::flow::FlowId;
+
+/// Approximate size of the rows of a request or a result, without its head and body.
+pub const REQUEST_OVERHEAD_BYTES: u64 = 256;
 
 /// Size that an idempotency key counts against the limits. Its rows hold only digests.
 pub const KEY_BYTES: u64 = 100;
@@ -40,17 +44,15 @@ impl CallOptions {
     pub fn receivers(&self) -> usize {
         usize::from(self.result.is_some()) + usize::from(self.callback.is_some())
     }
-}
 
-/// A receiver of a copy of a call's response.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ResponseReceiver {
-    Result,
-    Callback,
-}
-
-impl ResponseReceiver {
-    pub(super) const ALL: [Self; 2] = [Self::Result, Self::Callback];
+    /// Returns the room that an unfinished call holds for its status and for the head of its
+    /// callback, so that it can always end.
+    pub(super) fn reserved_bytes(&self) -> u64 {
+        let head_bytes = self.callback.as_ref().map_or(0, |callback| {
+            callback.to_row().len() as u64 + REQUEST_OVERHEAD_BYTES
+        });
+        self.receivers() as u64 * REQUEST_OVERHEAD_BYTES + head_bytes
+    }
 }
 
 record! {
@@ -86,7 +88,8 @@ record! {
     pub struct ResultRetention {
         /// Secret of the status URL.
         pub secret: CallSecret,
-        /// Retention after the end of the call, in milliseconds.
+        /// Retention in milliseconds, in case the function has stopped keeping results when the call
+        /// ends.
         pub ttl_ms: u64,
     }
 }
@@ -101,8 +104,6 @@ record! {
         pub queue: FunctionId,
         /// Path and query for a function, and the whole URL otherwise.
         pub target: String,
-        /// Timeout and retries of its delivery.
-        pub policy: Policy,
         /// The original caller is internal to the receiving function.
         pub is_internal: bool,
         /// Headers with the trace context and the provenance of the original call.
@@ -123,9 +124,22 @@ record! {
         /// The success or failure that was reported for the attempt in flight. It counts once the
         /// function answers 202.
         pub early_report: Option<bool>,
-        /// If this request is a result callback, a digest of its receiver. The state machine creates
-        /// callbacks, so they are in no log entry.
-        pub callback_to: Option<u64>,
+        /// Set if this request is a result callback. The state machine creates callbacks, so they
+        /// are in no log entry.
+        pub carries: Option<CarriedResponse>,
+    }
+}
+
+record! {
+    /// The response that a result callback delivers.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct CarriedResponse {
+        /// A digest of the receiver.
+        pub receiver: u64,
+        /// The call whose result counts as read after the delivery, unless the body was dropped.
+        pub of_call: Option<RequestId>,
+        /// Size of the headers and the body.
+        pub bytes: u64,
     }
 }
 
@@ -163,12 +177,8 @@ tagged! {
 impl CallResponse {
     /// Returns the size of the headers and the body, as it counts against the limits.
     pub(super) fn bytes(&self) -> u64 {
-        self.header_bytes() + self.body.bytes()
-    }
-
-    pub(super) fn header_bytes(&self) -> u64 {
         let values = self.headers.iter().map(|(_, value)| value.len() as u64);
-        values.sum()
+        values.sum::<u64>() + self.body.bytes()
     }
 }
 
@@ -179,6 +189,14 @@ impl ResponseContent {
             Self::Inline(bytes) => bytes.len() as u64,
             Self::Files { file, .. } => file.bytes,
             Self::Dropped(_) => 0,
+        }
+    }
+
+    /// Returns the length and digest of the body, if it is a file.
+    pub(super) fn file(&self) -> Option<BodyFile> {
+        match self {
+            Self::Files { file, .. } => Some(*file),
+            Self::Inline(_) | Self::Dropped(_) => None,
         }
     }
 
@@ -197,7 +215,7 @@ tagged! {
     pub enum DropReason {
         /// It exceeds the size limit of results.
         TooLarge = 0,
-        /// The store had no room for it, and the call could not be repeated.
+        /// The store had no room for it.
         Quota = 1,
         /// Its file could not be written on a majority.
         NotStored = 2,
@@ -254,7 +272,7 @@ record! {
         pub last_attempt: Option<AttemptEnd>,
         /// The response that ended the call.
         pub response: Option<CallResponse>,
-        /// The caller has fetched the response, so the row may make room for the client's new data.
+        /// The response has reached its caller, so the row may make room for any new data.
         pub is_read: bool,
         /// Its client, and the rows that refer to it.
         pub entry: FinishedEntry,
@@ -301,21 +319,15 @@ tagged! {
         Key([u8; 16]) = 1,
         /// Starts the retention of a job's key, unless its run still exists.
         JobKey(IdempotencyKey) = 2,
-        /// Starts the requests that the rate limit has held back.
+        /// Starts the requests that wait for the rate limit or for a probe.
         Dispatch {
             /// Number of their function.
             function: u64 as fixed,
             /// Due time of this timer, in milliseconds of log time.
             time_ms: u64 as fixed,
         } = 3,
-        /// Starts the requests of a flow that wait for a probe, or for room.
-        Flow {
-            /// Number of the function.
-            function: u64 as fixed,
-            client: ClientId,
-            /// Digest of the receiver of callbacks, or zero.
-            receiver: u64 as fixed,
-        } = 4,
+        /// Checks whether a flow still has to wait for room.
+        RoomCheck(FlowId) = 4,
     }
 }
 

@@ -46,14 +46,14 @@ tagged! {
         PeerDraining(PeerRun) = 6,
         /// Removes a gateway process, and releases what it held.
         PeerDown(PeerRun) = 7,
-        /// Sets how many requests of a function may run at once, and its rate limit.
-        Capacity {
+        /// Sets how many requests of a function may run at once, and the policy of all of them.
+        Configure {
             /// Function whose queue changes.
             function: FunctionId,
             /// New concurrency limit.
             slots: u32,
-            /// Minimum time between the starts of two attempts, in microseconds; zero for no limit.
-            interval_us: u64,
+            /// New policy.
+            policy: Policy,
         } = 8,
         /// Pauses or resumes the deliveries of a function.
         Pause {
@@ -178,7 +178,7 @@ tagged! {
         } = 29,
         /// Records that the caller has fetched the result of a call.
         ResultRead(RequestId) = 32,
-        /// Refills the retry budgets of a function's clients, because it has a new release.
+        /// Refills the retry budget of a function, because it has a new release.
         Released(FunctionId) = 33,
     }
 }
@@ -257,8 +257,6 @@ pub struct Enqueue {
     pub id: RequestId,
     /// Function to which the request is addressed.
     pub function: FunctionId,
-    /// Timeout and retries of the delivery.
-    pub policy: Policy,
     /// An encoded [`slimfaas_model::queue::request::RequestPayload`].
     pub request: Bytes,
     /// Position of `request` in the log. It is not encoded, but set when the command is read from
@@ -274,7 +272,6 @@ impl Codec for Enqueue {
     fn write(&self, writer: &mut Writer) {
         self.id.write(writer);
         self.function.write(writer);
-        self.policy.write(writer);
         self.request.write(writer);
         self.body_file.write(writer);
         self.client.write(writer);
@@ -283,7 +280,6 @@ impl Codec for Enqueue {
     fn read(reader: &mut Reader) -> Result<Self> {
         let id = Codec::read(reader)?;
         let function = Codec::read(reader)?;
-        let policy = Codec::read(reader)?;
 
         let request = reader.bytes()?;
         let bytes = request.len() as u64;
@@ -300,7 +296,6 @@ impl Codec for Enqueue {
         Ok(Self {
             id,
             function,
-            policy,
             request,
             position,
             body_file,
@@ -316,11 +311,11 @@ record! {
     pub struct QueueQuota {
         /// Maximum number of one function's requests and dead letters.
         pub function_requests: u64,
-        /// Maximum bytes of one function's requests, dead letters, results and idempotency keys.
+        /// Maximum bytes of one function's calls, and likewise of its responses.
         pub function_bytes: u64,
         /// The same maximum number for all functions together.
         pub total_requests: u64,
-        /// The same maximum bytes for all functions together.
+        /// Size of the store, from which [`QueueQuota::room_bytes`] follows.
         pub total_bytes: u64,
         /// Age in milliseconds at which a dead letter is deleted; zero means never.
         pub dead_age_ms: u64,
@@ -328,6 +323,12 @@ record! {
 }
 
 impl QueueQuota {
+    /// Returns the size of the room for calls, and of that for responses. Responses take only the
+    /// remaining quarter of the database, since those that are not files count threefold.
+    pub fn room_bytes(&self) -> u64 {
+        self.total_bytes - self.total_bytes / 4
+    }
+
     pub(super) fn of_function(&self) -> Amount {
         Amount {
             count: self.function_requests,
@@ -338,7 +339,7 @@ impl QueueQuota {
     pub(super) fn of_store(&self) -> Amount {
         Amount {
             count: self.total_requests,
-            bytes: self.total_bytes,
+            bytes: self.room_bytes(),
         }
     }
 }
@@ -361,7 +362,7 @@ impl Default for QueueQuota {
 pub(crate) enum StateEffect {
     /// The process `to` delivers the request, and completes the attempt.
     Assigned(Assignment),
-    /// The process `from` may abort the attempt: its end no longer counts.
+    /// The process `from` may abort the attempt, and free its pod's slot.
     Revoked {
         id: RequestId,
         attempt: u32,
@@ -453,7 +454,7 @@ impl Command {
             | Self::KeyedJob { .. }
             | Self::Tick { .. }
             | Self::Publish(_)
-            | Self::Capacity { .. }
+            | Self::Configure { .. }
             | Self::DeleteMany(_)
             | Self::Forget { .. }
             | Self::ResultRead(_)
@@ -491,7 +492,7 @@ impl Command {
             | Self::PeerUp(_)
             | Self::PeerDraining(_)
             | Self::PeerDown(_)
-            | Self::Capacity { .. }
+            | Self::Configure { .. }
             | Self::Pause { .. }
             | Self::Cancel(_)
             | Self::Delete(_)

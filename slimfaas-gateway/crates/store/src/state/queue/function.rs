@@ -2,14 +2,20 @@
 
 use slimfaas_model::codec::record;
 use slimfaas_model::function::{FunctionId, StoredPart};
+use slimfaas_model::queue::retry_budget::RetryBudget;
 
 use crate::state::queue::call::Retained;
-use crate::state::queue::pace::Pace;
-use crate::state::queue::request::{AttemptKind, QueuedRequest, RequestPhase};
+use crate::state::queue::request::{Policy, QueuedRequest, RequestPhase};
 use crate::state::queue::share::{LargestHolders, QueueHolding};
 
 /// Concurrency limit of one function's callbacks to other servers.
 const CALLBACK_SLOTS: u64 = 16;
+
+/// Timers and commits take milliseconds, so a high rate is reached only if the starts of this many
+/// microseconds may happen at once.
+const BURST_US: u64 = 50_000;
+
+const US_PER_MS: u64 = 1000;
 
 record! {
     /// Requests of one function by phase, and totals of those that are gone. Also the source of
@@ -25,17 +31,15 @@ record! {
         pub paused: bool,
         /// Requests that wait for a slot.
         pub ready: u64,
-        /// The part of `ready` whose clients have no room for further responses.
+        /// The part of `ready` that waits until its own clients have read their results.
         pub awaiting_room: u64,
         /// Requests with an attempt in flight.
         pub running: u64,
         /// Requests that were accepted with 202 and await their report. They hold their slots.
         pub accepted: u64,
-        /// The part of `running` and `accepted` that are retries.
-        pub retrying: u64,
         /// Requests that wait for a retry delay to pass.
         pub waiting: u64,
-        /// Requests whose retry waits for their client's retry budget.
+        /// Requests whose retry waits for the retry budget.
         pub postponed: u64,
         /// Number of dead letters.
         pub dead: u64,
@@ -47,10 +51,12 @@ record! {
         pub held: QueueHolding,
         /// The clients that hold most of it.
         pub holders: LargestHolders,
-        /// The rate limit that the function's owner has set.
-        pub rate_limit: Pace,
-        /// Due time of the latest timer for the rate limit, in milliseconds of log time.
-        pub dispatch_timer_ms: u64,
+        /// The function's settings. They arrive with the slots, so no attempt starts without them.
+        pub policy: Policy,
+        /// The retry budget of all clients.
+        pub budget: RetryBudget,
+        /// Time from which the rate limit counts its interval, in microseconds of log time.
+        pub last_start_us: u64,
     }
 }
 
@@ -94,14 +100,19 @@ impl FunctionQueue {
         self.retained.delayed + self.retained.blocked
     }
 
-    /// Returns the ready requests that more replicas would deliver sooner. There are none while the
-    /// rate limit, or the limit on retries, leaves slots unused.
+    /// Returns the requests that more replicas would deliver sooner: none while a slot is unused.
+    /// Once an outage is over, that includes its backlog, since each success releases more of it.
     pub fn deliverable(&self) -> u64 {
         if self.has_free_slot() {
+            return 0;
+        }
+
+        let backlog = if self.budget.is_failing() {
             0
         } else {
-            self.ready - self.awaiting_room
-        }
+            self.postponed
+        };
+        self.ready - self.awaiting_room + backlog
     }
 
     /// Returns the size of the deferred requests, idempotency keys and results.
@@ -114,14 +125,33 @@ impl FunctionQueue {
         self.held.total().bytes == 0 && self.slots == 0 && !self.paused
     }
 
+    /// Replaces the settings. A new policy may be the repair, so it refills the budget.
+    pub(super) fn configure(&mut self, slots: u32, policy: Policy) {
+        if policy != self.policy {
+            self.budget = RetryBudget::default();
+        }
+        self.slots = slots;
+        self.policy = policy;
+    }
+
     pub(super) fn has_free_slot(&self) -> bool {
         !self.paused && self.running + self.accepted < self.concurrency()
     }
 
-    /// Returns whether another retry may start. Retries take at most half of the slots, and at least
-    /// one.
-    pub(super) fn has_retry_slot(&self) -> bool {
-        self.retrying < (self.concurrency() / 2).max(1)
+    /// Returns the earliest start that the rate limit allows, in milliseconds of log time.
+    pub(super) fn next_start_ms(&self) -> u64 {
+        self.next_start_us().div_ceil(US_PER_MS)
+    }
+
+    fn next_start_us(&self) -> u64 {
+        self.last_start_us.saturating_add(self.policy.interval_us)
+    }
+
+    /// Counts a start against the rate limit, by the generic cell rate algorithm (ITU-T I.371).
+    pub(super) fn record_start(&mut self, now_ms: u64) {
+        let credit_us = BURST_US.saturating_sub(self.policy.interval_us);
+        let earliest_us = now_ms.saturating_mul(US_PER_MS).saturating_sub(credit_us);
+        self.last_start_us = self.next_start_us().max(earliest_us);
     }
 
     fn concurrency(&self) -> u64 {
@@ -144,9 +174,5 @@ impl FunctionQueue {
             RequestPhase::Delayed => &mut self.retained.delayed,
             RequestPhase::Blocked => &mut self.retained.blocked,
         });
-
-        if queued.holds_slot() && queued.attempt_kind != AttemptKind::First {
-            change(&mut self.retrying);
-        }
     }
 }

@@ -11,6 +11,7 @@ use crate::state::queue::share::QueueHolding;
 /// queue is charged to the function's namespace.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct StoreLedger {
+    pub(crate) store: QueueHolding,
     pub(super) tenants: Tally<Tenant, QueueHolding>,
     /// By [`ledger_key`].
     pub(super) clients: Tally<ClientId, QueueHolding>,
@@ -28,6 +29,7 @@ impl StoreLedger {
             }
         }
         self.tenants.add(owner, rest);
+        self.store = self.store + queue.held;
     }
 
     /// Removes a queue that has not changed since it was added.
@@ -42,6 +44,7 @@ impl StoreLedger {
             }
         }
         self.tenants.remove(&owner, rest);
+        self.store = self.store - queue.held;
     }
 }
 

@@ -14,6 +14,7 @@ mod durable;
 mod finished;
 mod holdings;
 mod index;
+mod outcome;
 mod peers;
 mod room;
 
@@ -21,31 +22,30 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use slimfaas_model::codec::{Codec, fixed, record, trailing};
-use slimfaas_model::function::FunctionId;
+use slimfaas_model::function::{FunctionId, StoredPart};
 use slimfaas_model::id::RequestId;
 use slimfaas_model::net::client::ClientId;
 use slimfaas_model::queue::request::BodyFile;
+use slimfaas_model::queue::retry_budget::RetryBudget;
 
 pub(crate) use self::dispatch::oldest_ready_ms;
 pub(crate) use self::durable::known_key;
 pub(crate) use self::holdings::holdings_of;
-use crate::state::queue::call::{CallExtras, CallResult};
-use crate::state::queue::command::{
-    Command, DeadRequest, Enqueue, Limit, QueueQuota, Reply, StateEffect,
-};
-use crate::state::queue::flow::{Flow, FlowId};
+use crate::state::queue::call::CallResult;
+pub use crate::state::queue::call::REQUEST_OVERHEAD_BYTES;
+use crate::state::queue::command::{Command, DeadRequest, QueueQuota, Reply, StateEffect};
+use crate::state::queue::flow::{Flow, FlowId, TurnKey};
 use crate::state::queue::function::FunctionQueue;
 use crate::state::queue::ledger::StoreLedger;
-use crate::state::queue::request::{AttemptEnd, QueuedRequest, RequestPhase};
-use crate::state::queue::share::{Amount, QueueHolding};
-use crate::state::tables::{Result, StateTable, TableError, TableReader, Tables, decode, pair};
+use crate::state::queue::request::{AttemptEnd, Policy, QueuedRequest, RequestPhase};
+use crate::state::queue::share::QueueHolding;
+use crate::state::tables::{
+    Result, Row, StateTable, TableError, TableReader, Tables, decode, pair,
+};
 use crate::state::version::VERSION_FIRST;
 
 /// Timers that one `Due` runs at most, so that no log entry takes long to apply.
 pub(crate) const DUE_MAX: u32 = 1000;
-
-/// Approximate size of a queued request's rows, without its head and body.
-pub const REQUEST_OVERHEAD_BYTES: u64 = 256;
 
 const META_KEY: &[u8] = b"queue";
 
@@ -57,9 +57,6 @@ record! {
         clock_ms: u64,
         next_order: u64,
         next_function: u64,
-        /// Requests of all functions and phases.
-        requests: u64,
-        bytes: u64,
         /// The peer that got the last request; ties go to the one after it.
         last_assigned: u64 as fixed,
         limits: QueueQuota,
@@ -83,6 +80,8 @@ pub(crate) struct Queue {
     changed_peers: BTreeSet<u64>,
     holdings: holdings::RowCache<(u64, ClientId), QueueHolding>,
     flows: holdings::RowCache<FlowId, Flow>,
+    /// Rows of the index of turns that `save` will write. A flow moves with each attempt.
+    moved_turns: BTreeMap<TurnKey, FlowId>,
     /// Items evicted since the last `save`.
     evictions: u32,
     /// Requests that have succeeded since the last `save`, with all attempts.
@@ -110,9 +109,9 @@ impl<T: Tables> Txn<'_, T> {
         Ok(())
     }
 
-    /// Lets the peer that is delivering the request, if any, abort its attempt.
+    /// Lets the peer that has an attempt of the request, if any, abort it and free its slot.
     fn revoke_attempt(&mut self, id: RequestId, queued: &QueuedRequest) {
-        if let RequestPhase::Running { by, .. } = queued.phase {
+        if let Some((by, _)) = queued.active_attempt() {
             self.effects.push(StateEffect::Revoked {
                 id,
                 attempt: queued.attempts,
@@ -182,10 +181,16 @@ impl Queue {
         effects: &mut Vec<StateEffect>,
     ) -> Result<Reply> {
         let txn = &mut Txn { tables, effects };
+        let reply = self.apply_command(txn, command)?;
+        self.evict_read_results(txn)?;
+        Ok(reply)
+    }
+
+    fn apply_command(&mut self, txn: &mut Txn<'_, impl Tables>, command: Command) -> Result<Reply> {
         match command {
-            Command::Enqueue(enqueue) => self.enqueue(txn, enqueue),
+            Command::Enqueue(enqueue) => self.submit(txn, enqueue, None),
             Command::Complete { id, attempt, end } => self.complete(txn, id, attempt, end, None),
-            Command::Submit { enqueue, options } => self.submit(txn, enqueue, *options),
+            Command::Submit { enqueue, options } => self.submit(txn, enqueue, Some(options)),
             Command::Finish {
                 id,
                 attempt,
@@ -204,38 +209,30 @@ impl Queue {
             Command::PeerDraining(peer) => Ok(self.peer_draining(peer)),
             Command::PeerDown(peer) => self.peer_down(txn, peer),
 
-            // A function without a queue already has no slots and is not paused, so no queue is
-            // created to record that.
-            Command::Capacity {
-                function, slots: 0, ..
-            }
-            | Command::Pause {
-                function,
-                paused: false,
-            } if self.number_of(&function).is_none() => Ok(Reply::Done),
             // The rule by which the tests of upgrades tell `VERSION_TEST` from its predecessor.
             #[cfg(test)]
-            Command::Capacity {
-                function, slots, ..
-            } if self.version() >= crate::state::version::VERSION_TEST => {
-                self.update_function(txn, function, |queue| queue.slots = 2 * slots)
-            }
-            Command::Capacity {
+            Command::Configure {
                 function,
                 slots,
-                interval_us,
-            } => self.update_function(txn, function, |queue| {
-                queue.slots = slots;
-                queue.rate_limit.set_interval(interval_us);
-            }),
+                policy,
+            } if self.version() >= crate::state::version::VERSION_TEST => {
+                self.update_function(txn, function, |queue| queue.configure(2 * slots, policy))
+            }
+            Command::Configure {
+                function,
+                slots,
+                policy,
+            } => self.update_function(txn, function, |queue| queue.configure(slots, policy)),
             Command::Pause { function, paused } => {
                 self.update_function(txn, function, |queue| queue.paused = paused)
             }
-            Command::Released(function) => self.refill_budgets(txn, &function),
+            Command::Released(function) => {
+                self.update_function(txn, function, |queue| queue.budget = RetryBudget::default())
+            }
 
             Command::Replay(id) => self.replay(txn, id),
             Command::ReplayAll { function, max } => {
-                self.apply_to_first(txn, &function, max, StateTable::Dead, Self::requeue)
+                self.apply_to_first(txn, &function, max, &[StateTable::Dead], Self::requeue)
             }
             Command::Delete(id) => self.delete(txn, id),
             Command::DeleteMany(ids) => self.delete_many(txn, &ids),
@@ -245,11 +242,14 @@ impl Queue {
                 max,
             } => self.forget(txn, &function, client, max),
             Command::DeleteDead { function, max } => {
-                self.apply_to_first(txn, &function, max, StateTable::Dead, Self::remove)
+                self.apply_to_first(txn, &function, max, &[StateTable::Dead], Self::remove)
             }
-            Command::Purge { function, max } => self.purge(txn, &function, max),
+            Command::Purge { function, max } => {
+                let tables = [StateTable::Ready, StateTable::Deferred];
+                self.apply_to_first(txn, &function, max, &tables, Self::remove)
+            }
             Command::Expire { function, max } => {
-                self.apply_to_first(txn, &function, max, StateTable::Ready, Self::expire)
+                self.apply_to_first(txn, &function, max, &[StateTable::Ready], Self::expire)
             }
 
             Command::Limits(limits) => {
@@ -276,6 +276,9 @@ impl Queue {
         self.evictions = 0;
         self.holdings.save(tables)?;
         self.flows.save(tables)?;
+        for (key, flow) in std::mem::take(&mut self.moved_turns) {
+            tables.put(StateTable::Turns, key.as_flattened(), &flow.to_row())?;
+        }
 
         for number in std::mem::take(&mut self.changed_functions) {
             if let Some(function) = self.functions.get(&number)
@@ -304,15 +307,8 @@ impl Queue {
 
     /// Requests of all functions, and their bytes.
     pub(crate) fn totals(&self) -> (u64, u64) {
-        (self.meta.requests, self.meta.bytes)
-    }
-
-    /// Returns [`Self::totals`] as it counts against the limits.
-    pub(crate) fn stored(&self) -> Amount {
-        Amount {
-            count: self.meta.requests,
-            bytes: self.meta.bytes,
-        }
+        let total = self.ledger.store.total();
+        (total.count, total.bytes)
     }
 
     pub(crate) fn functions(&self) -> impl Iterator<Item = &FunctionQueue> {
@@ -348,101 +344,11 @@ impl Queue {
         std::mem::take(&mut self.died)
     }
 
-    fn enqueue(&mut self, txn: &mut Txn<'_, impl Tables>, enqueue: Enqueue) -> Result<Reply> {
-        let id = enqueue.id;
-        if txn.tables.contains(StateTable::QueuedRequests, &id.0)? {
-            return Ok(Reply::Done);
-        }
-
-        let bytes = stored_bytes(&enqueue);
-        if let Some(limit) = self.make_room(txn, self.new_call(&enqueue, bytes))? {
-            return self.refuse(&enqueue.function, limit);
-        }
-
-        self.insert(txn, enqueue, bytes, None)?;
-        Ok(Reply::Done)
-    }
-
-    fn refuse(&mut self, function: &FunctionId, limit: Limit) -> Result<Reply> {
-        if self.has_evicted_enough() {
-            return Ok(Reply::Evicting);
-        }
-
-        if let Some(number) = self.number_of(function) {
-            self.function_mut(number)?.totals.refused += 1;
-        }
-        Ok(Reply::Refused(limit))
-    }
-
-    /// Stores a new request without checking the limits, and returns the number of its function.
-    /// `bytes` is the size that counts against the limits. A plain call has no `extras`.
-    fn insert(
-        &mut self,
-        txn: &mut Txn<'_, impl Tables>,
-        enqueue: Enqueue,
-        bytes: u64,
-        extras: Option<Box<CallExtras>>,
-    ) -> Result<u64> {
-        let function = self.ensure_function(enqueue.function);
-        self.function_mut(function)?.totals.enqueued += 1;
-        self.meta.requests += 1;
-        self.meta.bytes += bytes;
-
-        if let Some(file) = enqueue.body_file {
-            txn.tables
-                .put(StateTable::Bodies, &enqueue.id.0, &file.to_row())?;
-        }
-
-        let order = self.take_order();
-        let mut queued = QueuedRequest {
-            position: enqueue.position,
-            order,
-            function,
-            enqueued_ms: self.meta.clock_ms,
-            bytes,
-            body_file: enqueue.body_file,
-            policy: enqueue.policy,
-            extras,
-            client: enqueue.client,
-            ..QueuedRequest::default()
-        };
-        self.admit(txn, enqueue.id, &mut queued)?;
-        Ok(function)
-    }
-
-    /// Puts a new request, which is detached, into its first phase.
-    fn admit(
-        &mut self,
-        txn: &mut Txn<'_, impl Tables>,
-        id: RequestId,
-        queued: &mut QueuedRequest,
-    ) -> Result<()> {
-        let is_deferred = self.defer(txn, id, queued)?;
-        if is_deferred {
-            return Ok(());
-        }
-
-        // With a free slot and no backlog, the request starts without becoming ready first.
-        let now_ms = self.meta.clock_ms;
-        let queue = self.function_mut(queued.function)?;
-        let is_next = queue.ready == 0 && queue.has_free_slot();
-        if is_next
-            && queue.rate_limit.next_start_ms() <= now_ms
-            && self.has_room_for_response(txn.tables, queued)?
-            && let Some(peer) = self.peer_for_next()
-        {
-            return self.start_attempt(txn, id, queued, peer);
-        }
-
-        self.enter_phase(txn, id, queued, RequestPhase::Ready, None)?;
-        self.dispatch(txn, queued.function)
-    }
-
     /// Runs up to [`DUE_MAX`] timers that are due, the oldest first. The reply tells whether more
     /// may be due.
     fn run_due_timers(&mut self, txn: &mut Txn<'_, impl Tables>) -> Result<Reply> {
         for count in 0..DUE_MAX {
-            let Some((key, value)) = txn.tables.first(StateTable::Timers, &[])? else {
+            let Some((key, value)) = first_timer(txn.tables)? else {
                 return Ok(Reply::Changed { count, more: false });
             };
             let due_ms = first_number(StateTable::Timers, &key)?;
@@ -487,13 +393,12 @@ impl Queue {
             // The peer has not reported the end of its attempt within the lease.
             RequestPhase::Running { .. } => {
                 txn.revoke_attempt(id, &queued);
-                self.end_attempt(txn, id, queued, AttemptEnd::TimedOut, None)?;
-                Ok(())
+                self.end_attempt(txn, id, queued, AttemptEnd::TimedOut, None)
             }
             // The function has answered 202, but has not reported the outcome in time.
             RequestPhase::Accepted { .. } => {
-                self.end_attempt(txn, id, queued, AttemptEnd::ReportTimedOut, None)?;
-                Ok(())
+                txn.revoke_attempt(id, &queued);
+                self.end_attempt(txn, id, queued, AttemptEnd::ReportTimedOut, None)
             }
             // The dead letter has reached its maximum age.
             RequestPhase::Dead { .. } => self.remove(txn, id, queued),
@@ -512,12 +417,7 @@ impl Queue {
             return Ok(Reply::Stale);
         }
 
-        let mut running = Vec::new();
-        for row in txn.tables.scan(StateTable::Held, &[]) {
-            let (key, value) = row?;
-            running.push(index::id_in(StateTable::Held, &key, &value)?);
-        }
-        for id in running {
+        for id in ids_in(txn.tables, StateTable::Held)? {
             shift_timer(txn, id, now_ms - self.meta.clock_ms)?;
         }
 
@@ -534,19 +434,13 @@ impl Queue {
         self.changed_peers.extend(self.peers.keys());
         self.peers.clear();
 
-        // Every request that needs a change has a timer.
-        let mut ids = Vec::new();
-        for row in tables.scan(StateTable::Timers, &[]) {
-            let (key, value) = row?;
-            if !is_expiry(&value) {
-                ids.push(index::id_in(StateTable::Timers, &key, &value)?);
-            }
-        }
-
         let effects = &mut Vec::new();
         let txn = &mut Txn { tables, effects };
-        for id in ids {
-            self.resume_request(txn, id, age_ms)?;
+        // Every request that needs a change has a timer.
+        for table in TIMER_TABLES {
+            for id in ids_in(txn.tables, table)? {
+                self.resume_request(txn, id, age_ms)?;
+            }
         }
         Ok(())
     }
@@ -574,11 +468,7 @@ impl Queue {
                 self.leave_phase(txn, &mut queued)?;
                 self.enter_phase(txn, id, &mut queued, RequestPhase::Ready, None)
             }
-            phase @ RequestPhase::Dead { .. } => {
-                let expiry_ms = queued.timer_ms.map(|due| due.saturating_add(backup_age_ms));
-                self.leave_phase(txn, &mut queued)?;
-                self.enter_phase(txn, id, &mut queued, phase, expiry_ms)
-            }
+            RequestPhase::Dead { .. } => shift_timer(txn, id, backup_age_ms),
             RequestPhase::Ready
             | RequestPhase::Waiting
             | RequestPhase::Postponed
@@ -609,10 +499,13 @@ impl Queue {
         let number = self.meta.next_function;
         self.meta.next_function += 1;
         self.numbers.insert(id.clone(), number);
-        let queue = FunctionQueue {
+        let mut queue = FunctionQueue {
             id,
             ..FunctionQueue::default()
         };
+        if queue.id.is_part(StoredPart::Callbacks) {
+            queue.policy = Policy::of_callbacks();
+        }
         self.functions.insert(number, queue);
         number
     }
@@ -643,15 +536,12 @@ fn shift_timer(txn: &mut Txn<'_, impl Tables>, id: RequestId, by_ms: u64) -> Res
     if let RequestPhase::Running { started_ms, .. } = &mut queued.phase {
         *started_ms = started_ms.saturating_add(by_ms);
     }
-    if queued.budget_end_ms > 0 {
-        queued.budget_end_ms = queued.budget_end_ms.saturating_add(by_ms);
-    }
+    queued.first_failure_ms = queued.first_failure_ms.saturating_add(by_ms);
+    let table = index::timer_table(&queued);
     if let Some(due_ms) = &mut queued.timer_ms {
-        txn.tables
-            .remove(StateTable::Timers, &pair(*due_ms, queued.order))?;
+        txn.tables.remove(table, &pair(*due_ms, queued.order))?;
         *due_ms = due_ms.saturating_add(by_ms);
-        txn.tables
-            .put(StateTable::Timers, &pair(*due_ms, queued.order), &id.0)?;
+        txn.tables.put(table, &pair(*due_ms, queued.order), &id.0)?;
     }
     txn.put_request(id, &queued)
 }
@@ -661,17 +551,29 @@ fn is_expiry(timer: &[u8]) -> bool {
     timer.len() > size_of::<RequestId>()
 }
 
-/// Returns the bytes that a request counts against the limits.
-fn stored_bytes(enqueue: &Enqueue) -> u64 {
-    let body = enqueue.body_file.map_or(0, |file| file.bytes);
-    (enqueue.request.len() as u64)
-        .saturating_add(body)
-        .saturating_add(REQUEST_OVERHEAD_BYTES)
+/// The tables of timers. Leases have their own, which also serves to find the running attempts.
+const TIMER_TABLES: [StateTable; 2] = [StateTable::Timers, StateTable::Held];
+
+fn first_timer(tables: &impl TableReader) -> Result<Option<Row>> {
+    let [timer, lease] = TIMER_TABLES.map(|table| tables.first(table, &[]));
+    Ok(timer?.into_iter().chain(lease?).min())
+}
+
+/// Lists the requests that the rows of an index or a table of timers name.
+fn ids_in(tables: &impl TableReader, table: StateTable) -> Result<Vec<RequestId>> {
+    let mut ids = Vec::new();
+    for row in tables.scan(table, &[]) {
+        let (key, value) = row?;
+        if !is_expiry(&value) {
+            ids.push(index::id_in(table, &key, &value)?);
+        }
+    }
+    Ok(ids)
 }
 
 /// The time of the earliest timer.
 pub(crate) fn next_due_ms(tables: &impl TableReader) -> Result<Option<u64>> {
-    let Some((key, _)) = tables.first(StateTable::Timers, &[])? else {
+    let Some((key, _)) = first_timer(tables)? else {
         return Ok(None);
     };
     first_number(StateTable::Timers, &key).map(Some)

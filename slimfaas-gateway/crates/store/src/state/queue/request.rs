@@ -6,7 +6,8 @@ use slimfaas_model::net::client::ClientId;
 use slimfaas_model::queue::request::BodyFile;
 
 pub use crate::state::queue::attempt::{AttemptEnd, AttemptRecord, Policy, RETRIES_MAX};
-use crate::state::queue::call::{CallExtras, ResponseReceiver, Start};
+use crate::state::queue::call::{CallExtras, CallOptions, CarriedResponse, Start};
+use crate::state::queue::flow::{Flow, FlowId, ReadyClass};
 
 /// Number of most recent attempts kept in a request's history. The default policy makes four.
 pub(crate) const ATTEMPTS_KEPT: usize = 32;
@@ -38,8 +39,8 @@ tagged! {
         } = 1,
         /// The function responded with 202 and will send a completion report.
         Accepted {
-            /// Raft id of the node that made the attempt.
-            node: u64 as fixed,
+            /// Process that made the attempt, and holds its pod's slot.
+            by: PeerRun,
             /// Start of the attempt, in milliseconds of log time.
             started_ms: u64,
         } = 2,
@@ -56,37 +57,25 @@ tagged! {
         Delayed = 5,
         /// Waits for an earlier request with its ordering key.
         Blocked = 6,
-        /// Waits for its client's retry budget.
+        /// Waits for the retry budget.
         Postponed = 7,
     }
 }
 
 tagged! {
-    /// The relation of an attempt to the retry budget.
+    /// The conditions under which an attempt starts.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub enum AttemptKind {
-        /// A first attempt, or any attempt of a call without a retry budget.
+        /// A first attempt, also of a replay, that has not started. Only this kind waits for room.
         #[default]
         First = 0,
-        /// A retry that is free, or has been paid for.
-        Retry = 1,
+        /// An attempt that is free, or has been paid for.
+        Paid = 1,
         /// A retry that needs a token before it can start.
-        UnpaidRetry = 2,
-        /// A retry without a token, whose failure uses none of the call's retries.
-        Probe = 3,
+        Unpaid = 2,
+        /// A retry that was postponed, whose failure uses none of the call's retries.
+        Released = 3,
     }
-}
-
-/// The resource for which a request waits once its attempt is due.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[repr(u8)]
-pub(super) enum ReadyClass {
-    /// Any slot.
-    First = 0,
-    /// One of the slots that retries may take.
-    Retry = 1,
-    /// The retry budget.
-    Postponed = 2,
 }
 
 record! {
@@ -133,8 +122,9 @@ record! {
         pub bytes: u64,
         /// Length and digest of the body, if it is stored as a file.
         pub body_file: Option<BodyFile>,
-        /// Timeout and retries of the delivery.
-        pub policy: Policy,
+        /// Position in the order in which requests became ready. An attempt that is lost or unsent
+        /// keeps it.
+        pub ready_order: Option<u64>,
         /// Attempts so far, counted or not: the number of an attempt is never reused.
         pub attempts: u32,
         /// Counted attempts since the last replay, the running one included.
@@ -151,15 +141,16 @@ record! {
         pub client: ClientId as trailing,
         /// Attempts since the last replay that have failed, whether or not they used up a retry.
         pub failures: u32 as trailing,
-        /// Time until which the retry budget applies, in milliseconds of log time; zero before the
-        /// first failure.
-        pub budget_end_ms: u64 as trailing,
+        /// Time of the first of those failures, in milliseconds of log time.
+        pub first_failure_ms: u64 as trailing,
         /// The kind of the attempt in flight, or of the next one.
         pub attempt_kind: AttemptKind as trailing,
         /// The start of the response's body that has made this request a dead letter.
         pub last_response_start: Bytes as trailing,
         /// Attempts in a row since the last replay that have ended at their authorization.
         pub denials: u32 as trailing,
+        /// The policy listed the status of the last attempt as one to retry.
+        pub was_retryable: bool as trailing,
     }
 }
 
@@ -174,25 +165,22 @@ impl QueuedRequest {
         }
     }
 
-    /// Returns how many receivers the response of the next attempt has.
-    pub(crate) fn receivers(&self) -> usize {
-        self.extras
-            .as_ref()
-            .map_or(0, |extras| extras.options.receivers())
+    pub(super) fn options(&self) -> Option<&CallOptions> {
+        self.extras.as_ref().map(|extras| &extras.options)
     }
 
-    pub(super) fn has_receiver(&self, receiver: ResponseReceiver) -> bool {
-        self.extras.as_ref().is_some_and(|extras| match receiver {
-            ResponseReceiver::Result => extras.options.result.is_some(),
-            ResponseReceiver::Callback => extras.options.callback.is_some(),
-        })
+    /// Returns how many receivers the response of the next attempt has.
+    pub(crate) fn receivers(&self) -> usize {
+        self.options().map_or(0, CallOptions::receivers)
+    }
+
+    pub(super) fn carries(&self) -> Option<CarriedResponse> {
+        self.extras.as_ref()?.carries
     }
 
     /// Returns whether this is the callback with the result of another call.
     pub fn is_callback(&self) -> bool {
-        self.extras
-            .as_ref()
-            .is_some_and(|extras| extras.callback_to.is_some())
+        self.carries().is_some()
     }
 
     pub(crate) fn ordering(&self) -> Option<[u8; 16]> {
@@ -209,41 +197,59 @@ impl QueuedRequest {
         matches!(self.phase, RequestPhase::Dead { .. })
     }
 
-    pub(crate) fn holds_slot(&self) -> bool {
-        matches!(
-            self.phase,
-            RequestPhase::Running { .. } | RequestPhase::Accepted { .. }
-        )
-    }
-
-    /// Returns what the request waits for, if its attempt is due.
-    pub(super) fn ready_class(&self) -> Option<ReadyClass> {
-        match (self.phase, self.attempt_kind) {
-            (RequestPhase::Ready, AttemptKind::First) => Some(ReadyClass::First),
-            (RequestPhase::Ready, _) => Some(ReadyClass::Retry),
-            (RequestPhase::Postponed, _) => Some(ReadyClass::Postponed),
+    /// Returns the process and the start of the attempt that holds a slot, if there is one.
+    pub(super) fn active_attempt(&self) -> Option<(PeerRun, u64)> {
+        match self.phase {
+            RequestPhase::Running { by, started_ms }
+            | RequestPhase::Accepted { by, started_ms } => Some((by, started_ms)),
             _ => None,
         }
     }
 
-    /// Returns whether the retry budget applies to the request at `now_ms`.
-    pub(super) fn is_under_budget(&self, now_ms: u64) -> bool {
-        let has_ended = self.failures > 0 && now_ms >= self.budget_end_ms;
-        self.policy.postponement_ms > 0 && !has_ended
+    /// Returns whether an earlier attempt got a 202, and its report may still arrive.
+    pub(super) fn is_report_overdue(&self) -> bool {
+        let mut attempts = self.history.iter();
+        attempts.any(|attempt| attempt.end == AttemptEnd::ReportTimedOut)
+    }
+
+    pub(super) fn flow(&self) -> FlowId {
+        FlowId {
+            function: self.function,
+            client: self.client,
+            receiver: self.carries().map_or(0, |response| response.receiver),
+        }
+    }
+
+    /// Adds the request in its present phase to `flow`, or removes it, as `change` does with a
+    /// counter.
+    pub(super) fn count_in(&self, flow: &mut Flow, change: fn(&mut u64)) {
+        match (self.phase, self.ready_class()) {
+            (RequestPhase::Ready, ReadyClass::Unconditional) => change(&mut flow.unconditional),
+            (RequestPhase::Ready, ReadyClass::NeedsRoom) => change(&mut flow.needing_room),
+            _ if self.active_attempt().is_some() => change(&mut flow.in_flight),
+            _ => {}
+        }
+    }
+
+    pub(super) fn ready_class(&self) -> ReadyClass {
+        if self.attempt_kind == AttemptKind::First && self.receivers() > 0 {
+            ReadyClass::NeedsRoom
+        } else {
+            ReadyClass::Unconditional
+        }
+    }
+
+    /// Returns the time until which the retry budget applies to a request that is failing.
+    pub(super) fn budget_end_ms(&self, policy: &Policy) -> u64 {
+        self.first_failure_ms.saturating_add(policy.postponement_ms)
     }
 
     /// Records a failed attempt after which the request is retried.
-    pub(super) fn record_failure(&mut self, now_ms: u64) {
+    pub(super) fn record_failure(&mut self) {
         self.failures = self.failures.saturating_add(1);
-        if self.policy.postponement_ms == 0 {
-            return;
-        }
-
-        if self.failures == 1 {
-            self.budget_end_ms = now_ms.saturating_add(self.policy.postponement_ms);
-            self.attempt_kind = AttemptKind::Retry;
-        } else {
-            self.attempt_kind = AttemptKind::UnpaidRetry;
+        self.ready_order = None;
+        if self.failures > 1 {
+            self.attempt_kind = AttemptKind::Unpaid;
         }
     }
 

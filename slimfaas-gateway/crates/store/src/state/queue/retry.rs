@@ -52,33 +52,25 @@ pub(crate) enum NextAction {
     Dead,
 }
 
-/// The attempts of a request, including the one that has ended.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct AttemptCounts {
-    /// Attempts that count against the retry policy.
-    pub(crate) tries: u32,
-    /// Attempts that were lost with their peer.
-    pub(crate) losses: u32,
-    /// Attempts in a row that have ended at their authorization.
-    pub(crate) denials: u32,
-    /// Earlier attempts that have failed, whether or not they used up a retry.
-    pub(crate) earlier_failures: u32,
-    /// The result of [`is_excused`] for this attempt.
-    pub(crate) is_excused: bool,
-}
-
-/// Decides the next action.
-pub(crate) fn decide(policy: &Policy, counts: AttemptCounts, end: &AttemptEnd) -> NextAction {
-    let AttemptCounts {
-        losses, denials, ..
-    } = counts;
-
+/// Decides the next action. The counters of `queued` include the attempt that has ended, except for
+/// `failures`.
+pub(crate) fn decide(
+    policy: &Policy,
+    queued: &QueuedRequest,
+    end: &AttemptEnd,
+    now_ms: u64,
+) -> NextAction {
+    let denials = queued.denials;
     match end {
-        AttemptEnd::Status(status) | AttemptEnd::Redirected { status, .. } => {
-            after_response(policy, counts, *status, 0)
-        }
-        AttemptEnd::RetryAfter { status, delay_ms } => {
-            after_response(policy, counts, *status, *delay_ms)
+        AttemptEnd::Status(status)
+        | AttemptEnd::Redirected { status, .. }
+        | AttemptEnd::RetryAfter { status, .. } => {
+            match delivery::classify(*status, &policy.retry_statuses) {
+                _ if *status == ACCEPTED => NextAction::AwaitReport,
+                ResponseClass::Success => NextAction::Done,
+                ResponseClass::TransientFailure => retry(policy, queued, end, now_ms),
+                ResponseClass::PermanentFailure => NextAction::Dead,
+            }
         }
         AttemptEnd::ReportedSuccess | AttemptEnd::AcceptedAsSuccess => NextAction::Done,
         AttemptEnd::Denied(_) if denials > DENIALS_FREE => NextAction::Dead,
@@ -87,14 +79,14 @@ pub(crate) fn decide(policy: &Policy, counts: AttemptCounts, end: &AttemptEnd) -
             NextAction::UncountedRetry(denial_delay_ms(denials))
         }
         AttemptEnd::Returned => NextAction::UncountedRetry(RETURNED_DELAY_MS),
-        AttemptEnd::PeerLost if losses <= LOSSES_FREE => NextAction::UncountedRetry(0),
+        AttemptEnd::PeerLost if queued.losses <= LOSSES_FREE => NextAction::UncountedRetry(0),
         // The function may not have finished: delivery is at least once, whatever `retry_statuses`
         // lists.
         AttemptEnd::PeerLost
         | AttemptEnd::TimedOut
         | AttemptEnd::ReportTimedOut
         | AttemptEnd::ReportedFailure
-        | AttemptEnd::Failed(_) => retry(policy, counts, 0),
+        | AttemptEnd::Failed(_) => retry(policy, queued, end, now_ms),
     }
 }
 
@@ -103,13 +95,13 @@ pub(crate) fn is_last(policy: &Policy, try_number: u32) -> bool {
     try_number as usize > policy.retry_delays_ms.len()
 }
 
-/// Returns whether an attempt uses up no retry if it has failed: a probe, a 429, and an outage's
-/// status for a call whose successors would overtake it as a dead letter.
-pub(crate) fn is_excused(queued: &QueuedRequest, end: &AttemptEnd, now_ms: u64) -> bool {
-    if queued.attempt_kind == AttemptKind::Probe {
+/// Returns whether an attempt uses up no retry if it has failed: a postponed one, a 429, and an
+/// outage's status for a call whose successors would overtake it as a dead letter.
+fn is_excused(policy: &Policy, queued: &QueuedRequest, end: &AttemptEnd, now_ms: u64) -> bool {
+    if queued.attempt_kind == AttemptKind::Released {
         return true;
     }
-    if !queued.is_under_budget(now_ms) {
+    if now_ms >= queued.budget_end_ms(policy) {
         return false;
     }
 
@@ -146,35 +138,23 @@ fn denial_delay_ms(denials: u32) -> u64 {
         .min(DENIAL_DELAY_MAX_MS)
 }
 
-fn after_response(
-    policy: &Policy,
-    counts: AttemptCounts,
-    status: u16,
-    retry_after_ms: u64,
-) -> NextAction {
-    if status == ACCEPTED {
-        return NextAction::AwaitReport;
-    }
-
-    match delivery::classify(status, &policy.retry_statuses) {
-        ResponseClass::Success => NextAction::Done,
-        ResponseClass::TransientFailure => retry(policy, counts, retry_after_ms),
-        ResponseClass::PermanentFailure => NextAction::Dead,
-    }
-}
-
 /// Decides on a failure that may be retried. After excused failures, the last delay is repeated.
-fn retry(policy: &Policy, counts: AttemptCounts, retry_after_ms: u64) -> NextAction {
+fn retry(policy: &Policy, queued: &QueuedRequest, end: &AttemptEnd, now_ms: u64) -> NextAction {
     let delays_ms = &policy.retry_delays_ms;
-    let next_delay_ms = delays_ms.get(counts.earlier_failures as usize);
+    let next_delay_ms = delays_ms.get(queued.failures as usize);
     let Some(&delay_ms) = next_delay_ms.or(delays_ms.last()) else {
         return NextAction::Dead;
     };
 
-    let delay_ms = delay_ms.max(retry_after_ms);
-    if counts.is_excused {
+    let delay_ms = match end {
+        AttemptEnd::RetryAfter {
+            delay_ms: asked_ms, ..
+        } => delay_ms.max(*asked_ms),
+        _ => delay_ms,
+    };
+    if is_excused(policy, queued, end, now_ms) {
         NextAction::ExcusedRetry(delay_ms)
-    } else if is_last(policy, counts.tries) {
+    } else if is_last(policy, queued.tries) {
         NextAction::Dead
     } else {
         NextAction::Retry(delay_ms)
@@ -185,13 +165,12 @@ fn retry(policy: &Policy, counts: AttemptCounts, retry_after_ms: u64) -> NextAct
 mod tests {
     use super::*;
 
-    fn counts(tries: u32, losses: u32) -> AttemptCounts {
-        AttemptCounts {
+    fn counts(tries: u32, losses: u32) -> QueuedRequest {
+        QueuedRequest {
             tries,
             losses,
-            denials: 0,
-            earlier_failures: tries - 1,
-            is_excused: false,
+            failures: tries - 1,
+            ..QueuedRequest::default()
         }
     }
 
@@ -203,7 +182,11 @@ mod tests {
             retry_statuses: vec![500, 404],
             ..Policy::default()
         };
-        assert_eq!(decide(&policy, counts(tries, 0), &end), expected, "{end:?}");
+        assert_eq!(
+            decide(&policy, &counts(tries, 0), &end, 0),
+            expected,
+            "{end:?}"
+        );
     }
 
     #[test]
@@ -267,15 +250,25 @@ mod tests {
         };
 
         assert_eq!(
-            decide(&policy, counts(1, LOSSES_FREE), &AttemptEnd::PeerLost),
+            decide(&policy, &counts(1, LOSSES_FREE), &AttemptEnd::PeerLost, 0),
             NextAction::UncountedRetry(0)
         );
         assert_eq!(
-            decide(&policy, counts(1, LOSSES_FREE + 1), &AttemptEnd::PeerLost),
+            decide(
+                &policy,
+                &counts(1, LOSSES_FREE + 1),
+                &AttemptEnd::PeerLost,
+                0
+            ),
             NextAction::Retry(20)
         );
         assert_eq!(
-            decide(&policy, counts(2, LOSSES_FREE + 2), &AttemptEnd::PeerLost),
+            decide(
+                &policy,
+                &counts(2, LOSSES_FREE + 2),
+                &AttemptEnd::PeerLost,
+                0
+            ),
             NextAction::Dead
         );
     }
@@ -306,11 +299,15 @@ mod tests {
             ),
             (&AttemptEnd::Undecided, 2881, NextAction::Dead),
         ] {
-            let counts = AttemptCounts {
+            let counts = QueuedRequest {
                 denials,
                 ..counts(1, 0)
             };
-            assert_eq!(decide(&policy, counts, end), expected, "{end:?} {denials}");
+            assert_eq!(
+                decide(&policy, &counts, end, 0),
+                expected,
+                "{end:?} {denials}"
+            );
         }
     }
 

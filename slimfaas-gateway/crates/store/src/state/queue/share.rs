@@ -6,14 +6,19 @@ use std::ops::{Add, Sub};
 
 use slimfaas_model::codec::{record, tagged};
 use slimfaas_model::net::client::ClientId;
-use slimfaas_model::spec::WhenFull;
+use slimfaas_model::queue::request::BodyFile;
 
+use crate::state::queue::call::{CallOptions, CallResult, KEY_BYTES, REQUEST_OVERHEAD_BYTES};
 use crate::state::queue::request::{QueuedRequest, RequestPhase};
 
 pub use crate::state::share::Amount;
 
 /// Number of a function's largest holders that every gateway has in memory.
 const HOLDERS_KEPT: usize = 4;
+
+/// Factor by which a response counts unless it is a file. A row takes more of the volume, because
+/// pages are partly filled and snapshots copy it.
+const INLINE_RESPONSE_WEIGHT: u64 = 3;
 
 record! {
     /// The data of one client in a function's queue, or of all its clients.
@@ -32,8 +37,12 @@ record! {
         pub unread_results: Amount,
         /// Results that their caller has read.
         pub read_results: Amount,
-        /// The part of the calls and dead letters that are result callbacks.
+        /// The charge to the room for calls: all of the above but responses and read results.
+        pub calls: Amount,
+        /// The part of `calls` that result callbacks have taken over from their calls.
         pub callbacks: Amount,
+        /// The charge to the room for responses, of unread results and undelivered callbacks.
+        pub responses: Amount,
     }
 }
 
@@ -52,22 +61,69 @@ tagged! {
     }
 }
 
-impl FinishedKind {
-    /// Returns the kinds that may be deleted before they expire, to make room for their own client.
-    pub(super) fn evictable(when_full: WhenFull) -> &'static [Self] {
-        match when_full {
-            WhenFull::Reject => &[Self::ReadResult],
-            WhenFull::DropOldest => &[
-                Self::ReadResult,
-                Self::UnreadResult,
-                Self::Key,
-                Self::DeadLetter,
-            ],
-        }
-    }
+/// Returns the charge for a response of `bytes`, whose body may be a file.
+pub(super) fn response_charge(bytes: u64, body: Option<BodyFile>) -> Amount {
+    let file_bytes = body.map_or(0, |file| file.bytes);
+    Amount::bytes(file_bytes + INLINE_RESPONSE_WEIGHT * (bytes - file_bytes))
 }
 
 impl QueueHolding {
+    /// Describes one request in its present phase.
+    pub(super) fn of_request(queued: &QueuedRequest) -> Self {
+        let mut holding = Self::default();
+        let mut amount = Amount::item(queued.bytes);
+        match queued.phase {
+            RequestPhase::Dead { .. } => {
+                // Its result and its callback have taken the room that it had reserved.
+                amount.bytes -= queued.options().map_or(0, CallOptions::reserved_bytes);
+                holding.dead_letters = amount;
+            }
+            RequestPhase::Delayed | RequestPhase::Blocked => holding.deferred = amount,
+            _ => holding.pending = amount,
+        }
+
+        holding.calls = amount;
+        if let Some(response) = queued.carries() {
+            holding.calls.bytes -= response.bytes;
+            holding.callbacks = holding.calls;
+            holding.responses = response_charge(response.bytes, queued.body_file);
+        }
+        holding
+    }
+
+    /// Describes one result.
+    pub(super) fn of_result(result: &CallResult) -> Self {
+        let (bytes, file) = match &result.response {
+            Some(response) => (response.bytes(), response.body.file()),
+            None => (0, None),
+        };
+        let amount = Amount::item(REQUEST_OVERHEAD_BYTES + bytes);
+
+        let mut holding = Self::default();
+        if result.is_read {
+            holding.read_results = amount;
+        } else {
+            holding.unread_results = amount;
+            holding.calls = holding.statuses();
+            holding.responses = response_charge(bytes, file);
+        }
+        holding
+    }
+
+    /// Describes one retained idempotency key.
+    pub(super) fn of_key() -> Self {
+        Self {
+            keys: Amount::item(KEY_BYTES),
+            calls: Amount::bytes(KEY_BYTES),
+            ..Self::default()
+        }
+    }
+
+    /// Returns the part of `calls` that unread results take for their status.
+    pub fn statuses(&self) -> Amount {
+        Amount::bytes(self.unread_results.count * REQUEST_OVERHEAD_BYTES)
+    }
+
     /// Returns the number of requests in all phases, and the size of everything.
     pub fn total(&self) -> Amount {
         let requests = self.pending + self.deferred + self.dead_letters;
@@ -82,42 +138,6 @@ impl QueueHolding {
         self.unread_results + self.read_results
     }
 
-    /// Returns the part that may be evicted.
-    pub(super) fn evictable(mut self, when_full: WhenFull) -> Self {
-        let mut evictable = Self::default();
-        for &kind in FinishedKind::evictable(when_full) {
-            *evictable.of_kind(kind) = *self.of_kind(kind);
-        }
-        evictable
-    }
-
-    pub(super) fn of_kind(&mut self, kind: FinishedKind) -> &mut Amount {
-        match kind {
-            FinishedKind::DeadLetter => &mut self.dead_letters,
-            FinishedKind::Key => &mut self.keys,
-            FinishedKind::UnreadResult => &mut self.unread_results,
-            FinishedKind::ReadResult => &mut self.read_results,
-        }
-    }
-
-    /// Adds a request in its present phase, or removes it, as `change` does with its bytes.
-    pub(super) fn account(&mut self, queued: &QueuedRequest, change: fn(&mut Amount, u64)) {
-        let amount = match queued.phase {
-            RequestPhase::Dead { .. } => &mut self.dead_letters,
-            RequestPhase::Delayed | RequestPhase::Blocked => &mut self.deferred,
-            RequestPhase::Ready
-            | RequestPhase::Running { .. }
-            | RequestPhase::Accepted { .. }
-            | RequestPhase::Waiting
-            | RequestPhase::Postponed => &mut self.pending,
-        };
-        change(amount, queued.bytes);
-
-        if queued.is_callback() {
-            change(&mut self.callbacks, queued.bytes);
-        }
-    }
-
     fn combine(self, other: Self, operation: impl Fn(Amount, Amount) -> Amount) -> Self {
         Self {
             pending: operation(self.pending, other.pending),
@@ -127,6 +147,8 @@ impl QueueHolding {
             unread_results: operation(self.unread_results, other.unread_results),
             read_results: operation(self.read_results, other.read_results),
             callbacks: operation(self.callbacks, other.callbacks),
+            calls: operation(self.calls, other.calls),
+            responses: operation(self.responses, other.responses),
         }
     }
 }
@@ -178,7 +200,7 @@ impl LargestHolders {
 
         if self.holders.len() > HOLDERS_KEPT {
             self.holders
-                .sort_by_key(|(_, holding)| Reverse(holding.total().bytes));
+                .sort_by_key(|(_, holding)| Reverse((holding.calls + holding.responses).bytes));
             self.holders.truncate(HOLDERS_KEPT);
         }
     }

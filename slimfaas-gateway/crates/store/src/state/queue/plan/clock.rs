@@ -9,13 +9,11 @@
 use slimfaas_model::codec::Codec;
 use slimfaas_model::id::RequestId;
 
-use super::{Queue, Txn, index, is_expiry, shift_timer};
+use super::{Queue, Txn, ids_in, index, is_expiry, shift_timer};
 use crate::state::queue::call::{Expiry, IdempotencyKey, KeyRecord, Start};
 use crate::state::queue::command::Reply;
 use crate::state::queue::request::{QueuedRequest, RequestPhase};
-use crate::state::tables::{
-    Result, Row, StateTable, TableError, TableReader, Tables, decode, pair, unpair,
-};
+use crate::state::tables::{Result, Row, StateTable, TableError, Tables, decode, pair, unpair};
 
 impl Queue {
     /// Returns the milliseconds by which the log time is known to be ahead of the wall clocks.
@@ -37,7 +35,7 @@ impl Queue {
     ) -> Result<Reply> {
         self.meta.ahead_ms = ahead_ms;
 
-        for id in deferred_ids(txn.tables)? {
+        for id in ids_in(txn.tables, StateTable::Deferred)? {
             let mut queued = index::queued_request(txn.tables, id, StateTable::Deferred, &id.0)?;
             let start_ms = Some(self.start_ms(&queued));
             if queued.phase == RequestPhase::Delayed && queued.timer_ms != start_ms {
@@ -60,7 +58,7 @@ impl Queue {
         }
         let step_ms = now_ms - self.meta.clock_ms;
 
-        for id in deferred_ids(txn.tables)? {
+        for id in ids_in(txn.tables, StateTable::Deferred)? {
             self.postpone_start(txn, id, step_ms)?;
         }
 
@@ -78,8 +76,7 @@ impl Queue {
             }
         }
 
-        self.meta.clock_ms = now_ms;
-        Ok(Reply::Done)
+        self.skip_time(txn, now_ms)
     }
 
     /// Turns a start in the future into a delay that ends `by_ms` later. It is unknown whether the
@@ -102,16 +99,6 @@ impl Queue {
     }
 }
 
-/// Lists the delayed and blocked requests of all functions.
-fn deferred_ids(tables: &impl TableReader) -> Result<Vec<RequestId>> {
-    let mut ids = Vec::new();
-    for row in tables.scan(StateTable::Deferred, &[]) {
-        let (key, value) = row?;
-        ids.push(index::id_in(StateTable::Deferred, &key, &value)?);
-    }
-    Ok(ids)
-}
-
 /// Moves the timer of a result or a key, which has the row `key`, into the future.
 fn postpone_expiry(tables: &mut impl Tables, key: &[u8], expiry: Expiry, by_ms: u64) -> Result<()> {
     let (due_ms, order) = unpair(key)
@@ -120,7 +107,7 @@ fn postpone_expiry(tables: &mut impl Tables, key: &[u8], expiry: Expiry, by_ms: 
 
     match expiry {
         // A probe or a rate limit that is once too early loses nothing.
-        Expiry::Dispatch { .. } | Expiry::Flow { .. } => return Ok(()),
+        Expiry::Dispatch { .. } | Expiry::RoomCheck(_) => return Ok(()),
         Expiry::CallResult(id) => {
             if let Some(mut result) = super::result(tables, id)? {
                 result.expires_ms = due_ms;

@@ -7,7 +7,7 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::queue::delivery::BODY_START_BYTES;
 
-use super::{Queue, Txn, durable, index};
+use super::{Queue, Txn, index};
 use crate::state::queue::call::{CallOutcome, CallResponse, ResponseContent};
 use crate::state::queue::command::{DeadRequest, Reply};
 use crate::state::queue::request::{AttemptKind, QueuedRequest, RequestPhase};
@@ -31,9 +31,6 @@ impl Queue {
             queued.last_response_start = Bytes::copy_from_slice(&body[..length]);
         }
 
-        let reserved_bytes = reserved_bytes(queued);
-        queued.bytes -= reserved_bytes;
-        self.meta.bytes -= reserved_bytes;
         self.record_outcome(txn, id, queued, CallOutcome::Failed, response)?;
         self.release_ordering(txn, queued)?;
 
@@ -96,26 +93,19 @@ impl Queue {
     ) -> Result<()> {
         self.leave_phase(txn, &mut queued)?;
         self.delete_result(txn, id)?;
-        let reserved_bytes = reserved_bytes(&queued);
-        queued.bytes += reserved_bytes;
-        self.meta.bytes += reserved_bytes;
 
         queued.tries = 0;
         queued.losses = 0;
         queued.denials = 0;
         queued.failures = 0;
-        queued.budget_end_ms = 0;
+        queued.ready_order = None;
         queued.attempt_kind = AttemptKind::First;
         queued.last_response_start = Bytes::new();
         if queued.ordering().is_some() {
             queued.order = self.take_order();
         }
 
-        let is_deferred = self.defer(txn, id, &mut queued)?;
-        if !is_deferred {
-            self.enter_phase(txn, id, &mut queued, RequestPhase::Ready, None)?;
-        }
-        self.dispatch(txn, queued.function)
+        self.admit(txn, id, &mut queued)
     }
 
     pub(super) fn delete(
@@ -146,7 +136,9 @@ impl Queue {
                 continue;
             };
             // This command frees space, so it queues no callback.
-            if let Some(extras) = &mut queued.extras {
+            if !queued.is_dead()
+                && let Some(extras) = &mut queued.extras
+            {
                 extras.options.callback = None;
             }
 
@@ -162,80 +154,44 @@ impl Queue {
         Ok(Reply::Changed { count, more: false })
     }
 
-    /// Deletes up to `max` requests that wait for a slot, the retry budget, a start time or an
-    /// ordering key.
-    pub(super) fn purge(
-        &mut self,
-        txn: &mut Txn<'_, impl Tables>,
-        function: &FunctionId,
-        max: u32,
-    ) -> Result<Reply> {
-        let Some(function_number) = self.number_of(function) else {
-            return Ok(Reply::Changed {
-                count: 0,
-                more: false,
-            });
-        };
-
-        let mut count = 0;
-        let mut next = next_to_purge(txn.tables, function_number)?;
-        while count < max
-            && let Some((id, queued)) = next
-        {
-            self.remove(txn, id, queued)?;
-            count += 1;
-            next = next_to_purge(txn.tables, function_number)?;
-        }
-        let more = next.is_some();
-
-        // The last deleted request may have unblocked its successor.
-        self.dispatch(txn, function_number)?;
-        Ok(Reply::Changed { count, more })
-    }
-
-    /// Applies `action` to the first `max` requests of a function in the index `table`. The action
-    /// must remove the request from that index, since each round takes the first row.
+    /// Applies `action` to the first `max` requests of a function in these `indexes`. The action
+    /// must remove the request from them, since each round takes the first row.
     pub(super) fn apply_to_first<T: Tables>(
         &mut self,
         txn: &mut Txn<'_, T>,
         function: &FunctionId,
         max: u32,
-        table: StateTable,
+        indexes: &[StateTable],
         action: impl Fn(&mut Self, &mut Txn<'_, T>, RequestId, QueuedRequest) -> Result<()>,
     ) -> Result<Reply> {
-        let Some(function_number) = self.number_of(function) else {
-            return Ok(Reply::Changed {
-                count: 0,
-                more: false,
-            });
+        let mut count = 0;
+        let Some(function) = self.number_of(function) else {
+            return Ok(Reply::Changed { count, more: false });
         };
 
-        let prefix = function_number.to_be_bytes();
-        for count in 0..max {
-            match index::first_under(txn.tables, table, &prefix)? {
-                Some((id, queued)) => action(self, txn, id, queued)?,
-                None => return Ok(Reply::Changed { count, more: false }),
-            }
+        while count < max
+            && let Some((id, queued)) = first_in(txn.tables, indexes, function)?
+        {
+            action(self, txn, id, queued)?;
+            count += 1;
         }
+        let more = first_in(txn.tables, indexes, function)?.is_some();
 
-        let more = index::first_under(txn.tables, table, &prefix)?.is_some();
-        Ok(Reply::Changed { count: max, more })
+        // The last request may have unblocked its successor.
+        self.dispatch(txn, function)?;
+        Ok(Reply::Changed { count, more })
     }
 }
 
-/// Returns a ready or postponed request of a function or, if it has none, its oldest deferred one.
-fn next_to_purge(
+fn first_in(
     tables: &impl Tables,
+    indexes: &[StateTable],
     function: u64,
 ) -> Result<Option<(RequestId, QueuedRequest)>> {
-    let prefix = function.to_be_bytes();
-    match index::first_under(tables, StateTable::Ready, &prefix)? {
-        None => index::first_under(tables, StateTable::Deferred, &prefix),
-        ready => Ok(ready),
+    for &table in indexes {
+        if let Some(first) = index::first_under(tables, table, &function.to_be_bytes())? {
+            return Ok(Some(first));
+        }
     }
-}
-
-fn reserved_bytes(queued: &QueuedRequest) -> u64 {
-    let extras = queued.extras.as_ref();
-    extras.map_or(0, |extras| durable::reserved_bytes(&extras.options))
+    Ok(None)
 }

@@ -1,117 +1,120 @@
 //! Dispatch: which request starts next, and when.
 //!
-//! [Flows](crate::state::queue::flow) take turns for a function's free slots. A retry that needs a
-//! token is postponed until its flow's [`RetryBudget`] releases it, whether or not there is a slot:
-//! a released retry is ready like any other request, and so wakes its function.
+//! [Flows](crate::state::queue::flow) take turns for a function's free slots. A retry without a
+//! token is postponed until the function's budget releases it, whether or not there is a slot: a
+//! released retry is ready like any other request, and so wakes its function.
 
-use slimfaas_model::function::FunctionId;
+use slimfaas_model::codec::Codec;
 use slimfaas_model::id::RequestId;
-use slimfaas_model::queue::retry_budget::{RetryBudget, RetryGrant};
 
-use super::{Queue, Txn, holdings, index};
+use super::{Queue, Txn, index};
 use crate::state::queue::call::Expiry;
-use crate::state::queue::command::Reply;
-use crate::state::queue::flow::{self, FlowId, TURN_PREFIX_BYTES};
-use crate::state::queue::request::{AttemptKind, QueuedRequest, ReadyClass, RequestPhase};
-use crate::state::tables::{Result, StateTable, TableError, TableReader, Tables, decode};
+use crate::state::queue::flow::{Flow, FlowId, ReadyClass, TurnKey};
+use crate::state::queue::request::{AttemptKind, QueuedRequest, RequestPhase};
+use crate::state::tables::{Result, StateTable, TableError, TableReader, Tables, decode, pair};
 
-/// Interval at which a flow checks whether other clients have left room for its responses.
+/// Interval at which a waiting flow checks for room that was freed otherwise than by a read.
 const ROOM_CHECK_INTERVAL_MS: u64 = 5000;
 
-/// Flows whose budget one release refills at most, so that no log entry takes long to apply. The
-/// others recover with their next probe.
-const REFILLS_MAX: usize = 1000;
+/// After the budget is turned off, postponed retries are released until this many are ready, so
+/// that no log entry takes long to apply.
+const RELEASED_MAX: u64 = 1000;
 
-/// Flows of each class among which the oldest ready request is searched.
+/// Flows among which the oldest ready request is searched.
 const OLDEST_READY_FLOWS_MAX: usize = 64;
 
-/// The flow that is first in the line for one class of requests.
-struct Turn {
-    /// Its place in the line, which is comparable with that for the other class.
-    rank: Vec<u8>,
-    flow: FlowId,
-    class: ReadyClass,
-}
-
-/// Turns.
 impl Queue {
+    /// Starts a new or replayed request, which is detached, or lets it wait.
+    pub(super) fn admit(
+        &mut self,
+        txn: &mut Txn<'_, impl Tables>,
+        id: RequestId,
+        queued: &mut QueuedRequest,
+    ) -> Result<()> {
+        let is_deferred = self.defer(txn, id, queued)?;
+        if is_deferred {
+            return Ok(());
+        }
+
+        // With a free slot and no backlog, the request starts without becoming ready first.
+        let now_ms = self.meta.clock_ms;
+        let lacks_room = self.lacks_room(txn.tables, queued)?;
+        let queue = self.function_mut(queued.function)?;
+        let is_next = queue.ready == 0 && queue.has_free_slot() && !lacks_room;
+        if is_next
+            && queue.next_start_ms() <= now_ms
+            && let Some(peer) = self.peer_for_next()
+        {
+            return self.start_attempt(txn, id, queued, peer);
+        }
+
+        self.enter_phase(txn, id, queued, RequestPhase::Ready, None)?;
+        if lacks_room {
+            self.check_room(txn.tables, queued.flow())?;
+        }
+        self.dispatch(txn, queued.function)
+    }
+
     /// Starts ready requests of a function while it has free slots.
     pub(super) fn dispatch(&mut self, txn: &mut Txn<'_, impl Tables>, function: u64) -> Result<()> {
+        self.release_postponed(txn, function)?;
+
         while let Some(queue) = self.functions.get(&function)
             && queue.ready > queue.awaiting_room
             && queue.has_free_slot()
             && let Some(peer) = self.peer_for_next()
         {
-            let rate_allows_ms = queue.rate_limit.next_start_ms();
-            if rate_allows_ms > self.meta.clock_ms {
-                return self.dispatch_at(txn, function, rate_allows_ms);
+            if queue.next_start_ms() > self.meta.clock_ms {
+                return dispatch_at(txn.tables, function, queue.next_start_ms());
             }
-            let Some(turn) = next_turn(txn.tables, function, queue.has_retry_slot())? else {
-                return Ok(());
-            };
 
-            let (id, mut queued) = first_of_flow(txn.tables, turn.flow, turn.class)?;
-            if self.has_room_for_response(txn.tables, &queued)? {
+            let flow_id = self.next_turn(txn.tables, function)?;
+            let flow = self.flows.get_mut(txn.tables, flow_id)?;
+            let (id, mut queued) = next_of_flow(txn.tables, flow_id, flow)?;
+            if self.lacks_room(txn.tables, &queued)? {
+                self.check_room(txn.tables, flow_id)?;
+            } else {
                 self.leave_phase(txn, &mut queued)?;
                 self.start_attempt(txn, id, &mut queued, peer)?;
-            } else {
-                self.change_flow(txn.tables, turn.flow, |flow| flow.awaits_room = true)?;
-                let check_ms = self.meta.clock_ms + ROOM_CHECK_INTERVAL_MS;
-                self.resume_flow_at(txn.tables, turn.flow, check_ms)?;
             }
         }
         Ok(())
     }
 
-    /// Makes sure that the function is dispatched again at `time_ms` at the latest.
-    fn dispatch_at(
-        &mut self,
-        txn: &mut Txn<'_, impl Tables>,
-        function: u64,
-        time_ms: u64,
-    ) -> Result<()> {
-        let now_ms = self.meta.clock_ms;
-        let queue = self.function_mut(function)?;
-        if advance_timer(&mut queue.dispatch_timer_ms, time_ms, now_ms) {
-            self.put_expiry(txn.tables, time_ms, Expiry::Dispatch { function, time_ms })?;
+    /// Returns the flow that goes next, of a function that has a request that may start.
+    fn next_turn(&self, tables: &impl TableReader, function: u64) -> Result<FlowId> {
+        let mut start = TurnKey::default();
+        start[0] = function.to_be_bytes();
+        let moved = self.moved_turns.range(start..).next();
+
+        match (tables.first(StateTable::Turns, &start[0])?, moved) {
+            (Some((stored, _)), Some((key, flow))) if *key.as_flattened() < *stored => Ok(*flow),
+            (None, Some((_, flow))) => Ok(*flow),
+            (Some((key, value)), _) => decode(StateTable::Turns, &key, value),
+            (None, None) => Err(missing_request(function)),
         }
-        Ok(())
     }
 
-    /// Makes sure that [`Queue::resume_flow`] runs at `time_ms` at the latest.
-    fn resume_flow_at(
-        &mut self,
-        tables: &mut impl Tables,
-        flow: FlowId,
-        time_ms: u64,
-    ) -> Result<()> {
-        let timer_ms = &mut self.flows.get_mut(tables, flow)?.timer_ms;
-        if advance_timer(timer_ms, time_ms, self.meta.clock_ms) {
-            let timer = Expiry::Flow {
-                function: flow.function,
-                client: flow.client,
-                receiver: flow.receiver,
-            };
-            self.put_expiry(tables, time_ms, timer)?;
-        }
-        Ok(())
-    }
-
-    /// Starts the requests of a flow that have waited for a probe or for room, if they may start now.
-    pub(super) fn resume_flow(&mut self, txn: &mut Txn<'_, impl Tables>, id: FlowId) -> Result<()> {
-        // A timer can outlive its flow, and its function.
-        if self.flows.get_mut(txn.tables, id)?.is_empty() {
+    /// Decides whether a flow's first attempts wait for room. That needs no slot, so their function
+    /// can sleep meanwhile. The caller must dispatch it afterwards.
+    pub(super) fn check_room(&mut self, tables: &mut impl Tables, id: FlowId) -> Result<()> {
+        let prefix = id.ready_prefix(ReadyClass::NeedsRoom);
+        let Some((_, first)) = index::first_under(tables, StateTable::Ready, &prefix)? else {
             return Ok(());
+        };
+        let lacks_room = self.lacks_room(tables, &first)?;
+        self.change_flow(tables, id, |flow| flow.awaits_room = lacks_room)?;
+
+        let now_ms = self.meta.clock_ms;
+        let flow = self.flows.get_mut(tables, id)?;
+        if lacks_room && flow.room_check_ms <= now_ms {
+            let check_ms = now_ms + ROOM_CHECK_INTERVAL_MS;
+            flow.room_check_ms = check_ms;
+            self.put_expiry(tables, check_ms, Expiry::RoomCheck(id))?;
         }
-
-        self.change_flow(txn.tables, id, |flow| flow.awaits_room = false)?;
-        self.release_postponed(txn, id)?;
-        self.dispatch(txn, id.function)
+        Ok(())
     }
-}
 
-/// The retry budget.
-impl Queue {
     /// Lets a detached request, whose next attempt is due, wait for a slot or for the retry budget.
     /// The caller must dispatch its function afterwards.
     pub(super) fn make_ready(
@@ -120,115 +123,73 @@ impl Queue {
         id: RequestId,
         queued: &mut QueuedRequest,
     ) -> Result<()> {
-        if queued.attempt_kind == AttemptKind::UnpaidRetry {
-            if queued.is_under_budget(self.meta.clock_ms) {
-                let budget_end_ms = Some(queued.budget_end_ms);
-                self.enter_phase(txn, id, queued, RequestPhase::Postponed, budget_end_ms)?;
-                return self.release_postponed(txn, FlowId::of(queued));
+        if queued.attempt_kind == AttemptKind::Unpaid {
+            let now_ms = self.meta.clock_ms;
+            let queue = self.function_mut(queued.function)?;
+            let end_ms = queued.budget_end_ms(&queue.policy);
+            if now_ms < end_ms && !queue.budget.take_token() {
+                return self.enter_phase(txn, id, queued, RequestPhase::Postponed, Some(end_ms));
             }
-            queued.attempt_kind = AttemptKind::Retry;
+            queued.attempt_kind = AttemptKind::Paid;
         }
         self.enter_phase(txn, id, queued, RequestPhase::Ready, None)
     }
 
-    /// Makes as many postponed retries of a flow ready as its budget allows, those with the fewest
-    /// attempts first. The caller must dispatch the function afterwards.
-    pub(super) fn release_postponed(
-        &mut self,
-        txn: &mut Txn<'_, impl Tables>,
-        flow_id: FlowId,
-    ) -> Result<()> {
-        loop {
-            let flow = self.flows.get_mut(txn.tables, flow_id)?;
-            if flow.postponed == 0 {
-                return Ok(());
+    /// Makes as many postponed retries of a function ready as its budget allows.
+    fn release_postponed(&mut self, txn: &mut Txn<'_, impl Tables>, function: u64) -> Result<()> {
+        while let Some(queue) = self.functions.get_mut(&function)
+            && queue.postponed > 0
+        {
+            let startable = queue.ready - queue.awaiting_room;
+            let is_free = queue.policy.postponement_ms == 0 && startable < RELEASED_MAX;
+            if !is_free && !queue.budget.release(self.meta.clock_ms) {
+                return dispatch_at(txn.tables, function, queue.budget.next_probe_ms());
             }
-            let kind = match flow.budget.request(self.meta.clock_ms) {
-                RetryGrant::Token => AttemptKind::Retry,
-                RetryGrant::Probe => AttemptKind::Probe,
-                RetryGrant::Postponed { until_ms } => {
-                    return self.resume_flow_at(txn.tables, flow_id, until_ms);
-                }
-            };
 
-            let (id, mut queued) = first_of_flow(txn.tables, flow_id, ReadyClass::Postponed)?;
+            let prefix = index::postponed_prefix(function);
+            let first = index::first_under(txn.tables, StateTable::Ready, &prefix)?;
+            let (id, mut queued) = first.ok_or_else(|| missing_request(function))?;
             self.leave_phase(txn, &mut queued)?;
-            queued.attempt_kind = kind;
+            queued.attempt_kind = AttemptKind::Released;
             self.enter_phase(txn, id, &mut queued, RequestPhase::Ready, None)?;
         }
-    }
-
-    /// Refills the budgets of a function's clients, since its failures may be over.
-    pub(super) fn refill_budgets(
-        &mut self,
-        txn: &mut Txn<'_, impl Tables>,
-        function: &FunctionId,
-    ) -> Result<Reply> {
-        let Some(function) = self.number_of(function) else {
-            return Ok(Reply::Done);
-        };
-
-        for flow in holdings::flows_of(txn.tables, function, REFILLS_MAX)? {
-            self.flows.get_mut(txn.tables, flow)?.budget = RetryBudget::default();
-            self.release_postponed(txn, flow)?;
-        }
-        self.dispatch(txn, function)?;
-        Ok(Reply::Done)
+        Ok(())
     }
 }
 
-/// Moves a timer to `time_ms`, unless it is pending and not later. Returns whether it needs a new
-/// row. A later row stays, and finds nothing to do.
-fn advance_timer(timer_ms: &mut u64, time_ms: u64, now_ms: u64) -> bool {
-    if *timer_ms > now_ms && *timer_ms <= time_ms {
-        return false;
+/// Dispatches a function again at `time_ms`.
+fn dispatch_at(tables: &mut impl Tables, function: u64, time_ms: u64) -> Result<()> {
+    // No sequence number is this large, and a repeated call finds its own row.
+    let key = pair(time_ms, u64::MAX - function);
+    if tables.contains(StateTable::Timers, &key)? {
+        return Ok(());
     }
-    *timer_ms = time_ms;
-    true
+    let timer = Expiry::Dispatch { function, time_ms };
+    tables.put(StateTable::Timers, &key, &timer.to_row())
 }
 
-/// Returns the flow that goes next. Within a flow, a retry goes before a first attempt.
-fn next_turn(tables: &impl TableReader, function: u64, may_retry: bool) -> Result<Option<Turn>> {
-    let first = turns(tables, function, ReadyClass::First)
-        .next()
-        .transpose()?;
-    if !may_retry {
-        return Ok(first);
-    }
-
-    let retry = turns(tables, function, ReadyClass::Retry)
-        .next()
-        .transpose()?;
-    let candidates = retry.into_iter().chain(first);
-    Ok(candidates.min_by(|left, right| left.rank.cmp(&right.rank)))
-}
-
-/// Lists the flows of a function that have a ready request of `class`, in the order of their turns.
-fn turns(
+/// Returns the request of a flow that became ready first, among those that do not wait for room.
+fn next_of_flow(
     tables: &impl TableReader,
-    function: u64,
-    class: ReadyClass,
-) -> impl Iterator<Item = Result<Turn>> {
-    let prefix = flow::turn_prefix(function, class);
-    let rows = tables.scan_prefix(StateTable::Turns, prefix.to_vec());
-
-    rows.map(move |row| {
-        let (mut key, value) = row?;
-        let flow = decode(StateTable::Turns, &key, value)?;
-        let rank = key.split_off(TURN_PREFIX_BYTES);
-        Ok(Turn { rank, flow, class })
-    })
-}
-
-/// Returns the next request of a class that the flow's counters say it has.
-fn first_of_flow(
-    tables: &impl TableReader,
-    flow: FlowId,
-    class: ReadyClass,
+    id: FlowId,
+    flow: &Flow,
 ) -> Result<(RequestId, QueuedRequest)> {
-    let prefix = flow.ready_prefix(class);
-    index::first_under(tables, StateTable::Ready, &prefix)?
-        .ok_or_else(|| TableError::corrupt(StateTable::Flows, &prefix, "counts a missing request"))
+    let first_of = |class| index::first_under(tables, StateTable::Ready, &id.ready_prefix(class));
+    let mut heads = Vec::new();
+    if flow.unconditional > 0 {
+        heads.extend(first_of(ReadyClass::Unconditional)?);
+    }
+    if flow.needing_room > flow.awaiting_room() {
+        heads.extend(first_of(ReadyClass::NeedsRoom)?);
+    }
+
+    let next = heads.into_iter().min_by_key(|(_, head)| head.ready_order);
+    next.ok_or_else(|| missing_request(id.function))
+}
+
+fn missing_request(function: u64) -> TableError {
+    let key = function.to_be_bytes();
+    TableError::corrupt(StateTable::Functions, &key, "counts a missing request")
 }
 
 /// Returns when the function's oldest request that waits for a slot became due, in milliseconds of
@@ -238,12 +199,14 @@ pub(crate) fn oldest_ready_ms(
     function: u64,
     ahead_ms: u64,
 ) -> Result<Option<u64>> {
+    let turns = tables.scan_prefix(StateTable::Turns, function.to_be_bytes().into());
     let mut due_times = Vec::new();
-    for class in [ReadyClass::First, ReadyClass::Retry] {
-        for turn in turns(tables, function, class).take(OLDEST_READY_FLOWS_MAX) {
-            let (_, queued) = first_of_flow(tables, turn?.flow, class)?;
-            due_times.push(queued.due_ms(ahead_ms));
-        }
+    for turn in turns.take(OLDEST_READY_FLOWS_MAX) {
+        let (key, value) = turn?;
+        let id: FlowId = decode(StateTable::Turns, &key, value)?;
+        let flow = tables.decoded(StateTable::Flows, &id.key())?;
+        let (_, queued) = next_of_flow(tables, id, &flow.unwrap_or_default())?;
+        due_times.push(queued.due_ms(ahead_ms));
     }
     Ok(due_times.into_iter().min())
 }

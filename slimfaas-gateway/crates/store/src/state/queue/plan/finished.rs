@@ -1,21 +1,24 @@
 //! The data that calls leave behind: its index by client and age, and its eviction.
 //!
-//! A client only ever evicts its own data, and only the kinds of [`FinishedKind::evictable`].
+//! Results that have been read make room for anyone. Apart from those, a client evicts only its own
+//! data, and only under `WhenFull: DropOldest`.
 
 use slimfaas_model::codec::Codec;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::net::client::ClientId;
-use slimfaas_model::spec::WhenFull;
 
 use super::{Queue, Txn, first_number, index};
 use crate::state::queue::call::{Expiry, FinishedEntry};
 use crate::state::queue::command::Reply;
-use crate::state::queue::share::FinishedKind;
+use crate::state::queue::share::{FinishedKind, QueueHolding};
 use crate::state::tables::{Result, StateTable, TableReader, Tables, pair};
 
 /// Items that one log entry evicts at most, so that none takes long to apply.
 const EVICTIONS_MAX: u32 = 4096;
+
+/// The number under which the index lists the read results of all functions a second time.
+const ALL_FUNCTIONS: u64 = u64::MAX;
 
 /// A result or an idempotency key.
 #[derive(Clone, Copy)]
@@ -24,7 +27,18 @@ pub(super) struct FinishedItem {
     pub(super) kind: FinishedKind,
     /// The id of the call, or the digest of the key.
     pub(super) name: [u8; 16],
-    pub(super) bytes: u64,
+    pub(super) holding: QueueHolding,
+}
+
+impl FinishedItem {
+    fn index_keys(&self, client: ClientId, order: u64) -> Vec<Vec<u8>> {
+        let key = |function, client| index::finished_key(function, self.kind, client, order);
+        let mut keys = vec![key(self.function, client)];
+        if self.kind == FinishedKind::ReadResult {
+            keys.push(key(ALL_FUNCTIONS, ClientId::Gateway));
+        }
+        keys
+    }
 }
 
 /// A row of the index.
@@ -46,13 +60,11 @@ impl Queue {
         expiry: Expiry,
     ) -> Result<FinishedEntry> {
         let order = self.put_expiry(tables, timer_ms, expiry)?;
-        let key = index::finished_key(item.function, item.kind, client, order);
-        tables.put(StateTable::Finished, &key, &item.name)?;
+        for key in item.index_keys(client, order) {
+            tables.put(StateTable::Finished, &key, &item.name)?;
+        }
 
-        self.meta.bytes += item.bytes;
-        self.change_holding(tables, item.function, client, |holding| {
-            holding.of_kind(item.kind).add_item(item.bytes);
-        })?;
+        self.change_holding(tables, item.function, client, |held| held + item.holding)?;
         Ok(FinishedEntry {
             client,
             order,
@@ -68,39 +80,50 @@ impl Queue {
         entry: FinishedEntry,
     ) -> Result<()> {
         tables.remove(StateTable::Timers, &pair(entry.timer_ms, entry.order))?;
-        let key = index::finished_key(item.function, item.kind, entry.client, entry.order);
-        tables.remove(StateTable::Finished, &key)?;
+        for key in item.index_keys(entry.client, entry.order) {
+            tables.remove(StateTable::Finished, &key)?;
+        }
 
-        self.meta.bytes -= item.bytes;
-        self.change_holding(tables, item.function, entry.client, |holding| {
-            holding.of_kind(item.kind).remove_item(item.bytes);
+        self.change_holding(tables, item.function, entry.client, |held| {
+            held - item.holding
         })
     }
 }
 
 /// Eviction, and deletion by an operator.
 impl Queue {
-    /// Evicts one item of a client: a result that it has read, or else its oldest. Returns false if
-    /// it has none that `when_full` lets go, or the log entry has evicted enough.
+    /// Evicts the results that were read first, while the store holds more than one room's worth.
+    /// They are charged to no share, so no call or response waits for this.
+    pub(super) fn evict_read_results(&mut self, txn: &mut Txn<'_, impl Tables>) -> Result<()> {
+        let kind = FinishedKind::ReadResult;
+        while self.ledger.store.total().bytes > self.meta.limits.room_bytes()
+            && !self.has_evicted_enough()
+            && let Some(item) = first_item(txn.tables, ALL_FUNCTIONS, kind, None)?
+        {
+            self.evictions += 1;
+            self.delete_item(txn, &item)?;
+        }
+        Ok(())
+    }
+
+    /// Evicts a client's oldest item of these `kinds`. Returns false if it has none, or the log entry
+    /// has evicted enough.
     pub(super) fn evict_one(
         &mut self,
         txn: &mut Txn<'_, impl Tables>,
         function: u64,
         client: ClientId,
-        when_full: WhenFull,
+        kinds: &[FinishedKind],
     ) -> Result<bool> {
         if self.has_evicted_enough() {
             return Ok(false);
         }
 
         let mut candidates = Vec::new();
-        for &kind in FinishedKind::evictable(when_full) {
+        for &kind in kinds {
             candidates.extend(first_item(txn.tables, function, kind, Some(client))?);
         }
-        let oldest = candidates
-            .into_iter()
-            .min_by_key(|item| (item.kind != FinishedKind::ReadResult, item.order));
-        let Some(item) = oldest else {
+        let Some(item) = candidates.into_iter().min_by_key(|item| item.order) else {
             return Ok(false);
         };
 

@@ -45,7 +45,7 @@ impl ClientRow for Flow {
     }
 
     fn is_blank(&self) -> bool {
-        self.is_empty()
+        self.in_flight + self.ready() == 0
     }
 }
 
@@ -107,35 +107,9 @@ pub(crate) fn holdings_of(
     let table = StateTable::Holdings;
     for row in tables.scan_prefix(table, function.to_be_bytes().into()) {
         let (key, value) = row?;
-        let client = decode(table, &key, after_function(&key))?;
+        let after_function = Bytes::copy_from_slice(&key[size_of::<u64>()..]);
+        let client = decode(table, &key, after_function)?;
         visit(client, decode(table, &key, value)?);
     }
     Ok(())
-}
-
-/// Lists up to `max` stored flows of a function.
-pub(super) fn flows_of(
-    tables: &impl TableReader,
-    function: u64,
-    max: usize,
-) -> Result<Vec<FlowId>> {
-    let table = StateTable::Flows;
-    let rows = tables.scan_prefix(table, function.to_be_bytes().into());
-
-    let mut flows = Vec::new();
-    for row in rows.take(max) {
-        let (key, _) = row?;
-        let (client, receiver) = decode(table, &key, after_function(&key))?;
-        flows.push(FlowId {
-            function,
-            client,
-            receiver,
-        });
-    }
-    Ok(flows)
-}
-
-/// Returns the part of a key that follows the number of its function.
-fn after_function(key: &[u8]) -> Bytes {
-    Bytes::copy_from_slice(&key[size_of::<u64>()..])
 }

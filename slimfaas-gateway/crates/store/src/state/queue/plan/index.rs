@@ -7,8 +7,8 @@ use slimfaas_model::net::client::ClientId;
 use super::{Queue, Txn};
 use crate::state::queue::call::{CallOutcome, CallResponse};
 use crate::state::queue::flow::{Flow, FlowId};
-use crate::state::queue::request::{QueuedRequest, ReadyClass, RequestPhase};
-use crate::state::queue::share::{Amount, FinishedKind, QueueHolding};
+use crate::state::queue::request::{QueuedRequest, RequestPhase};
+use crate::state::queue::share::{FinishedKind, QueueHolding};
 use crate::state::tables::{Result, StateTable, TableError, TableReader, Tables, pair};
 
 impl Queue {
@@ -21,11 +21,8 @@ impl Queue {
     ) -> Result<()> {
         let decrement = |counter: &mut u64| *counter -= 1;
         self.function_mut(queued.function)?.count(queued, decrement);
-        self.change_flow(txn.tables, FlowId::of(queued), |flow| {
-            flow.count(queued, decrement);
-        })?;
-        self.change_holding(txn.tables, queued.function, queued.client, |holding| {
-            holding.account(queued, Amount::remove_item);
+        self.change_flow(txn.tables, queued.flow(), |flow| {
+            queued.count_in(flow, decrement);
         })?;
         if let RequestPhase::Running { by, .. } = queued.phase {
             self.adjust_running_count(by, -1);
@@ -36,7 +33,7 @@ impl Queue {
         }
         if let Some(time) = queued.timer_ms.take() {
             txn.tables
-                .remove(StateTable::Timers, &pair(time, queued.order))?;
+                .remove(timer_table(queued), &pair(time, queued.order))?;
         }
         Ok(())
     }
@@ -51,19 +48,30 @@ impl Queue {
         phase: RequestPhase,
         timer_ms: Option<u64>,
     ) -> Result<()> {
+        let before = QueueHolding::of_request(queued);
         queued.phase = phase;
         queued.timer_ms = timer_ms;
+        let after = QueueHolding::of_request(queued);
+        if after != before {
+            let change = |held| held + after - before;
+            self.change_holding(txn.tables, queued.function, queued.client, change)?;
+        }
+
+        let now_ms = self.meta.clock_ms;
+        let order = self.take_order();
+        if matches!(phase, RequestPhase::Ready | RequestPhase::Running { .. }) {
+            queued.ready_order.get_or_insert(order);
+        }
 
         let increment = |counter: &mut u64| *counter += 1;
-        let now_ms = self.meta.clock_ms;
-        let turn_order = self.take_order();
         self.function_mut(queued.function)?.count(queued, increment);
-        self.change_flow(txn.tables, FlowId::of(queued), |flow| {
-            flow.update_turn(phase, now_ms, turn_order);
-            flow.count(queued, increment);
-        })?;
-        self.change_holding(txn.tables, queued.function, queued.client, |holding| {
-            holding.account(queued, Amount::add_item);
+        self.change_flow(txn.tables, queued.flow(), |flow| {
+            match phase {
+                RequestPhase::Ready => flow.join_line(now_ms, order),
+                RequestPhase::Running { .. } => flow.record_turn(now_ms, order),
+                _ => {}
+            }
+            queued.count_in(flow, increment);
         })?;
         if let RequestPhase::Running { by, .. } = phase {
             self.meta.last_assigned = by.node;
@@ -75,12 +83,12 @@ impl Queue {
         }
         if let Some(due_ms) = timer_ms {
             txn.tables
-                .put(StateTable::Timers, &pair(due_ms, queued.order), &id.0)?;
+                .put(timer_table(queued), &pair(due_ms, queued.order), &id.0)?;
         }
         txn.put_request(id, queued)
     }
 
-    /// Changes a flow, and with it its rows in the index of turns.
+    /// Changes a flow, and with it its row in the index of turns.
     pub(super) fn change_flow(
         &mut self,
         tables: &mut impl Tables,
@@ -90,17 +98,17 @@ impl Queue {
         let flow = self.flows.get_mut(tables, id)?;
         let before = *flow;
         change(flow);
+        flow.awaits_room &= flow.needing_room > 0;
         let after = *flow;
 
-        for class in [ReadyClass::First, ReadyClass::Retry] {
-            if before.turn(class) == after.turn(class) {
-                continue;
+        if before.turn(id.function) != after.turn(id.function) {
+            if let Some(key) = before.turn(id.function)
+                && self.moved_turns.remove(&key).is_none()
+            {
+                tables.remove(StateTable::Turns, key.as_flattened())?;
             }
-            if let Some(turn) = before.turn(class) {
-                tables.remove(StateTable::Turns, &turn.key(id, class))?;
-            }
-            if let Some(turn) = after.turn(class) {
-                tables.put(StateTable::Turns, &turn.key(id, class), &id.to_row())?;
+            if let Some(key) = after.turn(id.function) {
+                self.moved_turns.insert(key, id);
             }
         }
 
@@ -115,17 +123,17 @@ impl Queue {
         tables: &impl TableReader,
         function: u64,
         client: ClientId,
-        change: impl Fn(&mut QueueHolding),
+        change: impl Fn(QueueHolding) -> QueueHolding,
     ) -> Result<()> {
         let holding = self.holdings.get_mut(tables, (function, client))?;
-        change(holding);
+        *holding = change(*holding);
         let holding = *holding;
 
         self.changed_functions.insert(function);
         let queue = self.functions.get_mut(&function);
         let queue = queue.ok_or_else(|| super::missing_function(function))?;
         self.ledger.remove(queue);
-        change(&mut queue.held);
+        queue.held = change(queue.held);
         queue.holders.update(client, holding);
         self.ledger.add(queue);
         Ok(())
@@ -139,11 +147,6 @@ impl Queue {
         mut queued: QueuedRequest,
     ) -> Result<()> {
         self.leave_phase(txn, &mut queued)?;
-
-        // The other calls of its client may be waiting for room for a response as large as its own.
-        if queued.attempts > 0 && !queued.is_dead() {
-            self.change_flow(txn.tables, FlowId::of(&queued), Flow::forget_responses)?;
-        }
         self.end_request(txn, id, &mut queued, CallOutcome::Cancelled, None)
     }
 
@@ -163,8 +166,10 @@ impl Queue {
             txn.tables.forget_request(&id.0, queued.position.entry)?;
         }
 
-        self.meta.requests -= 1;
-        self.meta.bytes -= queued.bytes;
+        let freed = QueueHolding::of_request(queued);
+        self.change_holding(txn.tables, queued.function, queued.client, |held| {
+            held - freed
+        })?;
         if let Some(file) = queued.body_file {
             txn.release_body(id, file)?;
         }
@@ -176,17 +181,21 @@ impl Queue {
 
 /// Returns the tables and keys of the index rows that the request has in its current phase.
 fn index_rows(queued: &QueuedRequest) -> Vec<(StateTable, Vec<u8>)> {
-    if let Some(class) = queued.ready_class() {
-        return vec![(StateTable::Ready, ready_key(queued, class))];
-    }
-
     let function = queued.function;
     match queued.phase {
         RequestPhase::Delayed | RequestPhase::Blocked => {
             vec![(StateTable::Deferred, pair(function, queued.order).into())]
         }
-        RequestPhase::Running { by, .. } => {
-            vec![(StateTable::Held, pair(by.node, queued.order).into())]
+        RequestPhase::Ready => {
+            let mut key = queued.flow().ready_prefix(queued.ready_class());
+            key.extend(queued.ready_order.unwrap_or_default().to_be_bytes());
+            vec![(StateTable::Ready, key)]
+        }
+        // The fewest failures go first, so that probes try each call in turn.
+        RequestPhase::Postponed => {
+            let rank = pair(queued.failures.into(), queued.order);
+            let key = [postponed_prefix(function), rank].concat();
+            vec![(StateTable::Ready, key)]
         }
         RequestPhase::Dead { order, .. } => {
             let by_client = finished_key(function, FinishedKind::DeadLetter, queued.client, order);
@@ -195,22 +204,22 @@ fn index_rows(queued: &QueuedRequest) -> Vec<(StateTable, Vec<u8>)> {
                 (StateTable::Finished, by_client),
             ]
         }
-        RequestPhase::Ready
-        | RequestPhase::Postponed
-        | RequestPhase::Accepted { .. }
-        | RequestPhase::Waiting => Vec::new(),
+        RequestPhase::Running { .. } | RequestPhase::Accepted { .. } | RequestPhase::Waiting => {
+            Vec::new()
+        }
     }
 }
 
-/// Returns a request's key in the ready index. First attempts are ordered by arrival, and retries by
-/// their failures first.
-fn ready_key(queued: &QueuedRequest, class: ReadyClass) -> Vec<u8> {
-    let mut key = FlowId::of(queued).ready_prefix(class);
-    if class != ReadyClass::First {
-        key.extend(queued.failures.to_be_bytes());
+pub(super) fn timer_table(queued: &QueuedRequest) -> StateTable {
+    match queued.phase {
+        RequestPhase::Running { .. } => StateTable::Held,
+        _ => StateTable::Timers,
     }
-    key.extend(queued.order.to_be_bytes());
-    key
+}
+
+/// Returns the start of the keys of a function's postponed retries, with which no flow's key starts.
+pub(super) fn postponed_prefix(function: u64) -> [u8; 16] {
+    pair(function, u64::MAX)
 }
 
 /// Returns the key of an item in the index of finished data.

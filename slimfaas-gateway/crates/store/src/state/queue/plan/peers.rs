@@ -3,9 +3,9 @@
 
 use slimfaas_model::codec::{fixed, record};
 
-use super::{Queue, Txn, index};
+use super::{Queue, Txn, ids_in, index};
 use crate::state::queue::command::{Reply, StateEffect};
-use crate::state::queue::request::{AttemptEnd, PeerRun};
+use crate::state::queue::request::{AttemptEnd, PeerRun, RequestPhase};
 use crate::state::tables::{Result, StateTable, Tables};
 
 record! {
@@ -111,9 +111,11 @@ impl Queue {
         }
         self.changed_peers.insert(node);
 
-        let prefix = node.to_be_bytes();
-        while let Some((id, queued)) = index::first_under(txn.tables, StateTable::Held, &prefix)? {
-            self.end_attempt(txn, id, queued, AttemptEnd::PeerLost, None)?;
+        for id in ids_in(txn.tables, StateTable::Held)? {
+            let queued = index::queued_request(txn.tables, id, StateTable::Held, &id.0)?;
+            if matches!(queued.phase, RequestPhase::Running { by, .. } if by.node == node) {
+                self.end_attempt(txn, id, queued, AttemptEnd::PeerLost, None)?;
+            }
         }
         Ok(())
     }

@@ -23,7 +23,7 @@ pub struct QueueStatus {
     pub accepted: u64,
     /// Requests that wait for a retry.
     pub waiting: u64,
-    /// The part of `Waiting` that waits for its client's retry budget.
+    /// The part of `Waiting` that waits for the retry budget.
     pub postponed: u64,
     /// Requests that wait for their start time.
     pub delayed: u64,

@@ -196,7 +196,7 @@ pub struct QueueOverview {
     pub bytes: u64,
     /// Whether an operator has stopped the deliveries.
     pub paused: bool,
-    /// The part of `waiting` that waits for its client's retry budget.
+    /// The part of `waiting` that waits for the retry budget.
     pub postponed: u64,
     /// Requests that wait for their start time.
     pub delayed: u64,

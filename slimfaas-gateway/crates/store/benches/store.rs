@@ -120,17 +120,10 @@ fn enqueue(id: u64) -> Command {
         &[("content-type", b"application/json")],
     );
     let body = QueuedBody::Inline(Bytes::from(vec![b'x'; BODY_BYTES]));
-    let policy = Policy {
-        timeout_ms: 120_000,
-        retry_delays_ms: vec![2000, 4000, 8000],
-        retry_statuses: vec![500, 502, 503],
-        ..Policy::default()
-    };
 
     Command::Enqueue(Enqueue {
         id: new_id(id),
         function: FunctionId::new("default", "fibonacci"),
-        policy,
         request: head.with_body(&body),
         position: LogPosition::default(),
         body_file: None,
@@ -396,10 +389,15 @@ async fn drain(out: &mut impl Write, store: &Store, effects: &mut Effects) -> Re
     const CONCURRENT_DELIVERIES: u32 = 256;
 
     let began = clock::now();
-    let budget = Command::Capacity {
+    let budget = Command::Configure {
         function: FunctionId::new("default", "fibonacci"),
         slots: CONCURRENT_DELIVERIES,
-        interval_us: 0,
+        policy: Policy {
+            timeout_ms: 120_000,
+            retry_delays_ms: vec![2000, 4000, 8000],
+            retry_statuses: vec![500, 502, 503],
+            ..Policy::default()
+        },
     };
     store.propose(budget, TIMEOUT).await?;
 

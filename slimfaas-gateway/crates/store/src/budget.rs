@@ -5,8 +5,8 @@
 //!
 //! | share of the volume | content |
 //! |---|---|
-//! | 1/2 | the state: queued requests (1/8), doubled by partly filled pages, again by a snapshot |
-//! | 1/4 | body files: those of queued requests (1/8), and uploads |
+//! | 1/2 | the state: calls and small responses (1/8), doubled by partly filled pages, again by a snapshot |
+//! | 1/4 | body files: those of calls and responses (3/16), and uploads |
 //! | 1/8 | the log (1/16), doubled by partly filled pages |
 //! | 1/16 | jobs, API documents, bodies of events and the history |
 //! | 1/16 | the reserve, which stays free |

@@ -105,13 +105,13 @@ fn register_status(instruments: &Instruments, store: &Store) {
         )
         .value(
             "slimfaas_store_queued_bytes",
-            "Size of queued requests, dead letters, results and idempotency keys.",
-            |store| open_status(store).map(|status| status.request_bytes),
+            "Size of queued requests, dead letters and idempotency keys.",
+            |store| open_status(store).map(|_| store.stored().bytes),
         )
         .value(
             "slimfaas_store_quota_bytes",
             "Limit of that size.",
-            |store| open_status(store).map(|_| store.quota().total_bytes),
+            |store| open_status(store).map(|_| store.quota().room_bytes()),
         );
 }
 

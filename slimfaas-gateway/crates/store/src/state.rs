@@ -356,7 +356,7 @@ mod tests {
     use crate::state::entry::encode_entry;
     use crate::state::queue::command::Enqueue;
     use crate::state::queue::plan;
-    use crate::state::queue::request::{AttemptEnd, LogPosition, Policy};
+    use crate::state::queue::request::{AttemptEnd, LogPosition};
     use crate::test_util::cluster::budget;
     use crate::test_util::tables::MemoryTables;
 
@@ -398,17 +398,12 @@ mod tests {
     }
 
     fn enqueue(number: u8) -> Command {
-        let policy = Policy {
-            timeout_ms: 1000,
-            ..Policy::default()
-        };
         let function = FunctionId::new("demo", "a");
         let request = vec![number; 10].into();
         let position = LogPosition::default();
         Command::Enqueue(Enqueue {
             id: RequestId([number; 16]),
             function,
-            policy,
             request,
             position,
             body_file: None,

@@ -556,8 +556,9 @@ const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__Queue__BytesPerFunction"],
         default: "",
-        doc: "Maximum bytes of one function's requests, dead letters, results and idempotency \
-              keys, of which one client may have eight ninths. When not set: half of \
+        doc: "Maximum bytes of one function's requests, dead letters and idempotency keys, and \
+              likewise of its unread responses. One client may have eight ninths. \
+              When not set: half of \
               `SlimFaas__Queue__Bytes`.",
         value: Text(QUEUE_BYTES, |draft, text| {
             set(
@@ -961,7 +962,8 @@ pub(super) const ADVANCED_OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__Queue__Bytes"],
         default: "",
-        doc: "Maximum stored bytes of all functions, which their clients [share](queue-rules.md). \
+        doc: "Size of the store. Calls and responses each have a room of three quarters of it, \
+              which clients [share](queue-rules.md). \
               When not set: an eighth of the volume, and at most 8 GiB. More than an eighth can \
               fill the volume, and is logged as a warning ([sizing.md](../operations/sizing.md)). \
               The smallest value among the gateways applies.",

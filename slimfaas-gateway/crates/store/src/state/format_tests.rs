@@ -48,12 +48,6 @@ fn enqueue(number: u8, body_file: Option<BodyFile>) -> Command {
     Command::Enqueue(Enqueue {
         id: id(number),
         function: function(),
-        policy: Policy {
-            timeout_ms: 120_000,
-            retry_delays_ms: vec![2000, 4000],
-            retry_statuses: vec![500, 502],
-            ..Policy::default()
-        },
         request: Bytes::from_static(b"request"),
         position: LogPosition::default(),
         body_file,
@@ -119,10 +113,15 @@ fn delivery_entries() -> Vec<Entry> {
         digest: [3; 32],
         bytes: 1 << 30,
     };
-    let budget = Command::Capacity {
+    let budget = Command::Configure {
         function: function(),
         slots: 2,
-        interval_us: 0,
+        policy: Policy {
+            timeout_ms: 120_000,
+            retry_delays_ms: vec![2000, 4000],
+            retry_statuses: vec![500, 502],
+            ..Policy::default()
+        },
     };
     let limits = Command::Limits(QueueQuota::default());
 

@@ -30,11 +30,6 @@ impl Amount {
         self.count += 1;
         self.bytes += bytes;
     }
-
-    pub(super) fn remove_item(&mut self, bytes: u64) {
-        self.count -= 1;
-        self.bytes -= bytes;
-    }
 }
 
 impl Add for Amount {

@@ -15,7 +15,7 @@ pub const VERSION_FIRST: u32 = 1;
 pub const VERSION_MAX: u32 = VERSION_FIRST;
 
 /// The version of an imaginary next release, with which this crate tests upgrades. It changes a
-/// rule: `Command::Capacity` sets twice its slots. It also adds a command: `Command::Pause` for a
+/// rule: `Command::Configure` sets twice its slots. It also adds a command: `Command::Pause` for a
 /// function without a name.
 #[cfg(test)]
 pub(crate) const VERSION_TEST: u32 = VERSION_MAX + 1;

@@ -272,12 +272,6 @@ pub fn enqueue(id: RequestId, file: BodyFile) -> Command {
     Command::Enqueue(Enqueue {
         id,
         function: FunctionId::new("demo", "f"),
-        policy: Policy {
-            timeout_ms: 5000,
-            retry_delays_ms: Vec::new(),
-            retry_statuses: Vec::new(),
-            ..Policy::default()
-        },
         request: PayloadHead::new("POST", "/", &[]).with_body(&QueuedBody::File(file)),
         position: LogPosition::default(),
         body_file: Some(file),
@@ -286,10 +280,15 @@ pub fn enqueue(id: RequestId, file: BodyFile) -> Command {
 }
 
 pub fn budget(slots: u32) -> Command {
-    Command::Capacity {
+    Command::Configure {
         function: FunctionId::new("demo", "f"),
         slots,
-        interval_us: 0,
+        policy: Policy {
+            timeout_ms: 5000,
+            retry_delays_ms: Vec::new(),
+            retry_statuses: Vec::new(),
+            ..Policy::default()
+        },
     }
 }
 

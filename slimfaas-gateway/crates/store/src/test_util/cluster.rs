@@ -319,17 +319,10 @@ pub fn function(name: &str) -> FunctionId {
 }
 
 pub fn enqueue(number: u64, name: &str) -> Command {
-    let policy = Policy {
-        timeout_ms: 5000,
-        retry_delays_ms: vec![50],
-        retry_statuses: vec![500],
-        ..Policy::default()
-    };
     let request = number.to_be_bytes().repeat(128).into();
     Command::Enqueue(Enqueue {
         id: id(number),
         function: function(name),
-        policy,
         request,
         position: LogPosition::default(),
         body_file: None,
@@ -347,10 +340,15 @@ pub fn job_share() -> JobShare {
 }
 
 pub fn budget(name: &str, slots: u32) -> Command {
-    Command::Capacity {
+    Command::Configure {
         function: function(name),
         slots,
-        interval_us: 0,
+        policy: Policy {
+            timeout_ms: 5000,
+            retry_delays_ms: vec![50],
+            retry_statuses: vec![500],
+            ..Policy::default()
+        },
     }
 }
 

@@ -26,7 +26,7 @@ use crate::state::queue::plan::{DUE_MAX, REQUEST_OVERHEAD_BYTES};
 use crate::state::queue::request::{ATTEMPTS_KEPT, AttemptEnd, LogPosition, PeerRun, Policy};
 use crate::state::queue::retry::LOSSES_FREE;
 use crate::state::version::VERSION_MAX;
-use crate::test_util::cluster::{budget, function, id, job_share};
+use crate::test_util::cluster::{function, id, job_share};
 
 const A: PeerRun = PeerRun {
     node: 1,
@@ -139,26 +139,38 @@ impl ScenarioLog {
         id(self.last_id)
     }
 
-    /// Stores a request that is retried after these delays.
-    fn enqueue(&mut self, name: &str, delays_ms: &[u64]) -> RequestId {
+    fn enqueue(&mut self, name: &str) -> RequestId {
         let id = self.id();
-        self.entry([Command::Enqueue(request(id, name, delays_ms))]);
+        self.entry([Command::Enqueue(request(id, name))]);
         id
     }
 }
 
-fn request(id: RequestId, name: &str, delays_ms: &[u64]) -> Enqueue {
-    let retry_statuses = vec![201, 202, 308, 500];
-    let policy = Policy {
+fn policy(delays_ms: &[u64]) -> Policy {
+    Policy {
         timeout_ms: TIMEOUT_MS,
         retry_delays_ms: delays_ms.to_vec(),
-        retry_statuses,
+        retry_statuses: vec![201, 202, 308, 429, 500, 503],
         ..Policy::default()
-    };
+    }
+}
+
+fn configure(name: &str, slots: u32, policy: Policy) -> Command {
+    Command::Configure {
+        function: function(name),
+        slots,
+        policy,
+    }
+}
+
+fn budget(name: &str, slots: u32) -> Command {
+    configure(name, slots, policy(&[DELAY_MS]))
+}
+
+fn request(id: RequestId, name: &str) -> Enqueue {
     Enqueue {
         id,
         function: function(name),
-        policy,
         request: Bytes::from_static(b"r"),
         position: LogPosition::default(),
         body_file: None,
@@ -177,7 +189,7 @@ fn complete(id: RequestId, attempt: u32, status: u16) -> Command {
 fn limits(log: &mut ScenarioLog) {
     // Each admits two requests. Where several limits are reached, the reply shows their order.
     let total_bytes = QueueQuota {
-        total_bytes: TWO_REQUESTS_BYTES,
+        total_bytes: 3 * TWO_REQUESTS_BYTES / 2,
         ..QueueQuota::default()
     };
     let total_requests = QueueQuota {
@@ -201,7 +213,7 @@ fn limits(log: &mut ScenarioLog) {
     ] {
         log.entry([Command::Limits(quota)]);
         for name in ["full", "full", "full", "unknown"] {
-            log.enqueue(name, &[]);
+            log.enqueue(name);
         }
         log.each([1, 5, 1].map(|max| Command::Purge {
             function: function("full"),
@@ -219,7 +231,7 @@ fn dead_letters(log: &mut ScenarioLog) {
     for quota in [for_ever, large] {
         log.entry([Command::Limits(quota)]);
         for _ in 0..3 {
-            log.enqueue("dead", &[]);
+            log.enqueue("dead");
         }
         log.each([
             Command::Expire {
@@ -253,8 +265,8 @@ fn resume(name: &str) -> Command {
 }
 
 fn peers(log: &mut ScenarioLog) {
-    log.entry([budget("lost", 1), budget("unknown", 0)]);
-    let lost = log.enqueue("lost", &[0]);
+    log.entry([configure("lost", 1, policy(&[0])), budget("unknown", 0)]);
+    let lost = log.enqueue("lost");
     let restarts = 2..u64::from(LOSSES_FREE) + 5;
     log.each(restarts.map(|incarnation| Command::PeerUp(PeerRun { incarnation, ..A })));
     log.each([
@@ -265,7 +277,7 @@ fn peers(log: &mut ScenarioLog) {
     log.each([A, B, C, C].map(Command::PeerUp));
 
     log.each([resume("unknown"), pause("spread"), budget("spread", 4)]);
-    let ids = [(); 8].map(|()| log.enqueue("spread", &[]));
+    let ids = [(); 8].map(|()| log.enqueue("spread"));
 
     log.each([
         resume("spread"),
@@ -320,22 +332,21 @@ fn attempt_ends() -> Vec<AttemptEnd> {
 
 /// Ends an attempt in every way, with a retry left and without.
 fn attempts(log: &mut ScenarioLog) {
-    log.entry([budget("ends", u32::MAX)]);
-    for end in attempt_ends() {
-        let cases = [
-            request(log.id(), "ends", &[DELAY_MS]),
-            request(log.id(), "ends", &[]),
-        ];
-        let completions = cases.each_ref().map(|case| Command::Complete {
-            id: case.id,
-            attempt: 1,
-            end: end.clone(),
-        });
-        log.entry(cases.map(Command::Enqueue).into_iter().chain(completions));
+    for delays_ms in [&[DELAY_MS][..], &[]] {
+        log.entry([configure("ends", u32::MAX, policy(delays_ms))]);
+        for end in attempt_ends() {
+            let id = log.enqueue("ends");
+            log.entry([Command::Complete {
+                id,
+                attempt: 1,
+                end,
+            }]);
+        }
     }
 
     let delays_ms = [vec![0; ATTEMPTS_KEPT], vec![DELAY_MS]].concat();
-    let id = log.enqueue("ends", &delays_ms);
+    log.entry([configure("ends", u32::MAX, policy(&delays_ms))]);
+    let id = log.enqueue("ends");
     let attempts = (1..).take(delays_ms.len());
     log.entry(attempts.map(|attempt| complete(id, attempt, 500)));
 }
@@ -344,7 +355,7 @@ fn attempts(log: &mut ScenarioLog) {
 /// its slot.
 fn phases(log: &mut ScenarioLog) {
     let commands: [fn(RequestId) -> Command; 7] = [
-        |id| Command::Enqueue(request(id, "duplicate", &[])),
+        |id| Command::Enqueue(request(id, "duplicate")),
         |id| complete(id, 1, 200),
         |id| complete(id, 2, 200),
         |id| Command::CompletionReport {
@@ -386,12 +397,12 @@ fn enqueue_pair(log: &mut ScenarioLog, slots: u32) -> RequestId {
     let next_id = log.id();
     let name = log.last_id.to_string();
 
-    let mut first = request(id, &name, &[DELAY_MS]);
+    let mut first = request(id, &name);
     first.body_file = Some(BodyFile {
         digest: [7; 32],
         bytes: 1 << 20,
     });
-    let second = request(next_id, &name, &[]);
+    let second = request(next_id, &name);
     log.entry([
         Command::Enqueue(first),
         Command::Enqueue(second),
@@ -402,14 +413,15 @@ fn enqueue_pair(log: &mut ScenarioLog, slots: u32) -> RequestId {
 
 /// Fires the timers that the former parts have left in every phase.
 fn timers(log: &mut ScenarioLog) {
-    let id = log.enqueue("ends", &[DELAY_MS]);
+    log.entry([budget("ends", u32::MAX)]);
+    let id = log.enqueue("ends");
     log.entry([complete(id, 1, 500)]);
     for step_ms in [DELAY_MS - 1, 1, TIMEOUT_MS, DAY_MS, 7 * DAY_MS] {
         log.now_ms += step_ms;
         log.entry([Command::Due]);
     }
 
-    log.enqueue("ends", &[]);
+    log.enqueue("ends");
     let now_ms = log.now_ms;
     log.each(
         [now_ms, now_ms + 5000, now_ms].map(|now_ms| Command::Clock {
@@ -424,8 +436,7 @@ fn timers(log: &mut ScenarioLog) {
     for _ in 0..DUE_MAX {
         many.push(Command::Enqueue(Enqueue {
             function: function.clone(),
-            policy: Policy::default(),
-            ..request(log.id(), "", &[])
+            ..request(log.id(), "")
         }));
     }
     log.entry(many);
@@ -440,7 +451,7 @@ fn timers(log: &mut ScenarioLog) {
 
 /// Appends an entry that has the same batch twice.
 fn send(log: &mut ScenarioLog, from: PeerRun, number: u64) {
-    let commands = vec![Command::Enqueue(request(log.id(), "sessions", &[]))];
+    let commands = vec![Command::Enqueue(request(log.id(), "sessions"))];
     let batch = Batch {
         from,
         number,
@@ -658,7 +669,6 @@ fn submit(log: &mut ScenarioLog, start: Start) -> RequestId {
         id: log.id(),
         queue: function("durable").part(StoredPart::Callbacks),
         target: "http://a/".to_owned(),
-        policy: request(id, "", &[]).policy,
         is_internal: false,
         context: vec![("traceparent".to_owned(), "t".into())],
     });
@@ -668,7 +678,7 @@ fn submit(log: &mut ScenarioLog, start: Start) -> RequestId {
 
     let all = [original, duplicate, reused_key];
     log.entry(all.map(|options| Command::Submit {
-        enqueue: request(id, "durable", &[0]),
+        enqueue: request(id, "durable"),
         options: Box::new(options),
     }));
     id
@@ -693,11 +703,11 @@ fn events(log: &mut ScenarioLog) {
             };
             let calls = vec![
                 NewCall {
-                    enqueue: request(keyed, "keyed", &[]),
+                    enqueue: request(keyed, "keyed"),
                     options: Some(Box::new(options)),
                 },
                 NewCall {
-                    enqueue: request(log.id(), "plain", &[]),
+                    enqueue: request(log.id(), "plain"),
                     options: None,
                 },
             ];
@@ -722,7 +732,7 @@ fn durable(log: &mut ScenarioLog) {
         digest: [1; 32],
         bytes: 1000,
     };
-    log.entry([Command::PeerUp(A), budget("durable", 2)]);
+    log.entry([Command::PeerUp(A), configure("durable", 2, policy(&[0]))]);
 
     // The smaller quotas drop bodies, and then reject calls.
     for (function_requests, function_bytes) in [(99, 1 << 20), (99, 9000), (99, 3000), (2, 1 << 20)]
@@ -819,7 +829,7 @@ fn ticks(log: &mut ScenarioLog) {
         for is_exclusive in [true, true, false] {
             log.now_ms += 2 * TIMEOUT_MS;
             let work = if is_call {
-                ScheduledWork::Call(request(log.id(), "ticks", &[]))
+                ScheduledWork::Call(request(log.id(), "ticks"))
             } else {
                 ScheduledWork::Run(new_run(RunId(log.id().0), "keyed", 99, 99))
             };
@@ -835,12 +845,10 @@ fn ticks(log: &mut ScenarioLog) {
     }
 }
 
-/// Stores a request of the client with this number, which is retried twice.
+/// Stores a request of the client with this number.
 fn enqueue_from(log: &mut ScenarioLog, name: &str, client: u8) -> RequestId {
     let id = log.id();
-    let mut enqueue = request(id, name, &[DELAY_MS, DELAY_MS]);
-    enqueue.policy.retry_statuses = vec![429, 500, 503];
-    enqueue.policy.postponement_ms = 5000;
+    let mut enqueue = request(id, name);
     enqueue.client = ClientId::of([10, 0, 0, client].into());
 
     log.entry([Command::Enqueue(enqueue)]);
@@ -879,11 +887,12 @@ fn retry_budgets(log: &mut ScenarioLog) {
     ];
     for (calls, clients, interval_us, statuses) in cases {
         let name = format!("retries-{calls}-{interval_us}");
-        log.entry([Command::Capacity {
-            function: function(&name),
-            slots: 3,
+        let policy = Policy {
             interval_us,
-        }]);
+            postponement_ms: 5000,
+            ..policy(&[DELAY_MS, DELAY_MS])
+        };
+        log.entry([configure(&name, 3, policy)]);
 
         let ids: Vec<RequestId> = (0..calls)
             .map(|call| enqueue_from(log, &name, call % clients))
@@ -929,7 +938,12 @@ fn evictions(log: &mut ScenarioLog) {
 
     let mut delayed = Vec::new();
     for name in ["evictions", "evictions-2", "evictions-3"] {
-        log.entry([budget(name, 9)]);
+        let mut policy = policy(&[]);
+        if name == "evictions" {
+            policy.when_full = WhenFull::DropOldest;
+            policy.result_ttl_ms = 2 * TIMEOUT_MS;
+        }
+        log.entry([configure(name, 9, policy)]);
         for call in 0..48_u8 {
             // One client dominates at first, and then each call has another one.
             let client = if call < 36 { 0 } else { call };
@@ -937,7 +951,7 @@ fn evictions(log: &mut ScenarioLog) {
             let response = CallResponse {
                 status: if call % 6 == 5 { 404 } else { 200 },
                 headers: Vec::new(),
-                body: ResponseContent::Inline(vec![0; if call < 3 { 5000 } else { 0 }].into()),
+                body: ResponseContent::Inline(vec![0; if call < 3 { 2000 } else { 0 }].into()),
             };
             log.entry([Command::Finish {
                 id,
@@ -969,11 +983,8 @@ fn evictions(log: &mut ScenarioLog) {
 /// Stores a call of the client with this number, which leaves a result and a key.
 fn submit_from(log: &mut ScenarioLog, name: &str, client: u8, start: Start) -> RequestId {
     let id = log.id();
-    let mut enqueue = request(id, name, &[]);
+    let mut enqueue = request(id, name);
     enqueue.client = ClientId::of([10, 0, 0, client].into());
-    if name == "evictions" {
-        enqueue.policy.when_full = WhenFull::DropOldest;
-    }
 
     let options = Box::new(CallOptions {
         key: Some(key(id.0, 1)),

@@ -3,6 +3,7 @@
 use slimfaas_model::codec::record;
 use slimfaas_model::function::{FunctionId, StoredPart};
 use slimfaas_model::queue::retry_budget::RetryBudget;
+use slimfaas_model::queue::wait::WaitReason;
 
 use crate::state::queue::call::Retained;
 use crate::state::queue::request::{Policy, QueuedRequest, RequestPhase};
@@ -113,6 +114,31 @@ impl FunctionQueue {
             self.postponed
         };
         self.ready - self.awaiting_room + backlog
+    }
+
+    /// Returns the reasons for which requests wait, each with their number.
+    pub fn waits(&self) -> Vec<(WaitReason, u64)> {
+        let of_ready = if self.paused {
+            WaitReason::Paused
+        } else if self.concurrency() == 0 {
+            WaitReason::NoReplica
+        } else if self.has_free_slot() && self.policy.interval_us > 0 {
+            WaitReason::RateLimit
+        } else {
+            WaitReason::ConcurrencyLimit
+        };
+
+        let mut waits = vec![
+            (of_ready, self.ready - self.awaiting_room),
+            (WaitReason::UnreadResults, self.awaiting_room),
+            (WaitReason::RetryBudget, self.postponed),
+            (WaitReason::RetryDelay, self.waiting),
+            (WaitReason::CompletionReport, self.accepted),
+            (WaitReason::OrderingKey, self.retained.blocked),
+            (WaitReason::StartTime, self.retained.delayed),
+        ];
+        waits.retain(|(_, count)| *count > 0);
+        waits
     }
 
     /// Returns the size of the deferred requests, idempotency keys and results.

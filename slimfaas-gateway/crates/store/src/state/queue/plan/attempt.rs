@@ -36,6 +36,7 @@ impl Queue {
             queued.attempt_kind = AttemptKind::Paid;
         }
 
+        self.meta.last_assigned = by.node;
         let started_ms = self.meta.clock_ms;
         // A delayed request counts as enqueued at its start time.
         let enqueued_ms = self.start_ms(queued);

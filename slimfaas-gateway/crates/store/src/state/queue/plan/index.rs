@@ -24,7 +24,7 @@ impl Queue {
         self.change_flow(txn.tables, queued.flow(), |flow| {
             queued.count_in(flow, decrement);
         })?;
-        if let RequestPhase::Running { by, .. } = queued.phase {
+        if let Some((by, _)) = queued.active_attempt() {
             self.adjust_running_count(by, -1);
         }
 
@@ -73,8 +73,7 @@ impl Queue {
             }
             queued.count_in(flow, increment);
         })?;
-        if let RequestPhase::Running { by, .. } = phase {
-            self.meta.last_assigned = by.node;
+        if let Some((by, _)) = queued.active_attempt() {
             self.adjust_running_count(by, 1);
         }
 

@@ -15,7 +15,7 @@ record! {
         incarnation: u64 as fixed,
         /// True if the process is shutting down, and gets no more requests.
         is_draining: bool,
-        /// Number of requests that the process is delivering.
+        /// Number of requests that the process is delivering, or whose report it awaits.
         running: u64,
     }
 }

@@ -7,11 +7,14 @@ mod shares;
 
 use proptest::prelude::*;
 use slimfaas_model::queue::request::BodyFile;
+use slimfaas_model::queue::wait::WaitReason;
 
 use super::*;
-use crate::state::queue::command::Assignment;
-use crate::state::queue::request::{LogPosition, PeerRun, Policy, ReadyClass};
+use crate::state::queue::command::{Assignment, Enqueue, Limit};
+use crate::state::queue::flow::ReadyClass;
+use crate::state::queue::request::{LogPosition, PeerRun};
 use crate::state::queue::retry::with_jitter;
+use crate::state::queue::share::Amount;
 use crate::state::tables::{Row, pair};
 use crate::test_util::tables::MemoryTables;
 
@@ -72,8 +75,10 @@ impl Machine {
     }
 }
 
+/// Parses `namespace/name`, or a name in the namespace `demo`.
 fn function(name: &str) -> FunctionId {
-    FunctionId::new("demo", name)
+    let (namespace, name) = name.split_once('/').unwrap_or(("demo", name));
+    FunctionId::new(namespace, name)
 }
 
 fn id(number: u8) -> RequestId {
@@ -83,17 +88,10 @@ fn id(number: u8) -> RequestId {
 }
 
 fn enqueue(number: u8, name: &str) -> Command {
-    let policy = Policy {
-        timeout_ms: 1000,
-        retry_delays_ms: vec![200, 400],
-        retry_statuses: vec![500],
-        ..Policy::default()
-    };
     let request = vec![number; 100].into();
     Command::Enqueue(Enqueue {
         id: id(number),
         function: function(name),
-        policy,
         request,
         position: LogPosition::default(),
         body_file: None,
@@ -136,11 +134,56 @@ fn changed_all(count: u32) -> Reply {
     Reply::Changed { count, more: false }
 }
 
-fn budget(name: &str, slots: u32) -> Command {
-    Command::Capacity {
+fn policy() -> Policy {
+    Policy {
+        timeout_ms: 1000,
+        retry_delays_ms: vec![200, 400],
+        retry_statuses: vec![500],
+        ..Policy::default()
+    }
+}
+
+fn configure(name: &str, slots: u32, policy: Policy) -> Command {
+    Command::Configure {
         function: function(name),
         slots,
-        interval_us: 0,
+        policy,
+    }
+}
+
+fn budget(name: &str, slots: u32) -> Command {
+    configure(name, slots, policy())
+}
+
+#[test]
+fn retries_and_replays_use_the_present_policy() {
+    for (status, restart) in [(500, Command::Due), (404, Command::Replay(id(1)))] {
+        let mut machine = Machine::default();
+        for command in [
+            up(1),
+            budget("a", 1),
+            enqueue(1, "a"),
+            complete(1, 1, status),
+        ] {
+            machine.apply(0, command);
+        }
+        let repaired = Policy {
+            timeout_ms: 60_000,
+            retry_statuses: vec![404],
+            ..policy()
+        };
+        machine.apply(0, configure("a", 1, repaired));
+
+        let (_, effects) = machine.apply(1000, restart);
+        assert!(matches!(
+            effects[..],
+            [StateEffect::Assigned(Assignment {
+                timeout_ms: 60_000,
+                ..
+            })]
+        ));
+        machine.apply(1000, complete(1, 2, 404));
+        assert_eq!(machine.of("a").waits(), [(WaitReason::RetryDelay, 1)]);
     }
 }
 
@@ -193,7 +236,6 @@ fn a_replay_resets_the_counters_of_a_dead_letter_and_keeps_its_history() {
     dead.losses = 2;
     dead.denials = 3;
     dead.failures = 4;
-    dead.budget_end_ms = 5;
     dead.last_response_start = "invalid".into();
     let mut txn = Txn {
         tables: &mut machine.tables,
@@ -208,7 +250,6 @@ fn a_replay_resets_the_counters_of_a_dead_letter_and_keeps_its_history() {
     let ready = queued_request(&machine.tables, id(1)).unwrap().unwrap();
     let counters = [ready.tries, ready.losses, ready.denials, ready.failures];
     assert_eq!(counters, [0; 4]);
-    assert_eq!(ready.budget_end_ms, 0);
     assert!(ready.last_response_start.is_empty());
     assert_eq!(ready.attempts, 1);
     assert_eq!(ready.history.len(), 1);
@@ -297,7 +338,6 @@ fn requests_of_a_removed_function_become_dead_letters() {
 
 #[test]
 fn completion_reports_may_be_early_or_late() {
-    cov_mark::check!(callback_overtakes_its_attempt);
     cov_mark::check!(late_success_spares_an_attempt);
     let mut machine = Machine::default();
     machine.apply(0, up(1));
@@ -388,7 +428,7 @@ fn rejects_requests_over_each_limit() {
     let bytes = machine.total_bytes();
     assert_eq!(bytes, 2 * (100 + REQUEST_OVERHEAD_BYTES));
     // These limits are one byte short of another request.
-    machine.set_limits(|limits| limits.total_bytes = bytes + 355);
+    machine.set_limits(|limits| limits.total_bytes = (bytes + 355) * 4 / 3);
     assert_eq!(
         machine.reply(0, enqueue(4, "c")),
         Reply::Refused(Limit::TotalBytes)
@@ -562,6 +602,7 @@ fn count_request(queue: &mut FunctionQueue, queued: &QueuedRequest) {
         }
     }
 
+    queue.held.calls.add_item(queued.bytes);
     if queued.is_dead() {
         queue.held.dead_letters.add_item(queued.bytes);
     } else {
@@ -575,12 +616,9 @@ fn index_request(tables: &mut MemoryTables, id: &[u8], queued: &QueuedRequest) -
     let arrival = queued.order;
     match queued.phase {
         RequestPhase::Ready => {
-            let mut key = FlowId::of(queued).ready_prefix(ReadyClass::First);
-            key.extend(arrival.to_be_bytes());
+            let mut key = queued.flow().ready_prefix(ReadyClass::Unconditional);
+            key.extend(queued.ready_order.unwrap().to_be_bytes());
             tables.put(StateTable::Ready, &key, id)?
-        }
-        RequestPhase::Running { by, .. } => {
-            tables.put(StateTable::Held, &pair(by.node, arrival), id)?
         }
         RequestPhase::Dead { order, .. } => {
             tables.put(StateTable::Dead, &pair(function, order), id)?
@@ -592,7 +630,7 @@ fn index_request(tables: &mut MemoryTables, id: &[u8], queued: &QueuedRequest) -
         tables.put(StateTable::Bodies, id, &file.to_row())?;
     }
     if let Some(time) = queued.timer_ms {
-        tables.put(StateTable::Timers, &pair(time, arrival), id)?;
+        tables.put(index::timer_table(queued), &pair(time, arrival), id)?;
     }
     Ok(())
 }

@@ -136,15 +136,10 @@ fn everything_keeps_its_remaining_time_when_the_clocks_are_set_forward() {
 }
 
 fn with_callback(number: u8, options: CallOptions) -> CallOptions {
-    let policy = Policy {
-        timeout_ms: 1000,
-        ..Policy::default()
-    };
     let callback = CallbackTarget {
         id: id(number),
         queue: function("a").part(StoredPart::Callbacks),
         target: "http://hooks.test/done".to_owned(),
-        policy,
         is_internal: false,
         context: Vec::new(),
     };
@@ -339,6 +334,64 @@ fn report_by_id_counts_only_if_the_function_answers_202() {
     }
 }
 
+#[test]
+fn a_late_success_ends_a_dead_letter_with_a_new_result_and_callback() {
+    for (status, reply, outcome, callbacks) in [
+        (202, Reply::Done, CallOutcome::Succeeded, 2),
+        (500, Reply::Stale, CallOutcome::Failed, 1),
+    ] {
+        let mut machine = machine(1);
+        let no_retries = Policy {
+            retry_delays_ms: Vec::new(),
+            ..policy()
+        };
+        machine.apply(0, configure("a", 1, no_retries));
+        machine.apply(0, submit(1, with_callback(9, keyed(1, 1))));
+        machine.apply(0, complete(1, 1, status));
+        machine.apply(1000, Command::Due);
+        assert_eq!(machine.of("a").dead, 1);
+
+        assert_eq!(machine.reply(1000, report_success(1)), reply);
+
+        assert_eq!(machine.outcome(1), Some(outcome));
+        assert_eq!(machine.of("a").dead == 0, reply == Reply::Done);
+        assert_eq!(machine.of("a~callbacks").running, callbacks);
+
+        // The callback of the failure does not deliver the result of the success.
+        machine.apply(1000, complete(9, 1, 200));
+        assert_eq!(machine.of("a").held.unread_results.count, callbacks - 1);
+        check_drains(&mut machine);
+    }
+}
+
+#[test]
+fn a_late_success_outlasts_the_failure_of_the_next_attempt() {
+    let mut machine = machine(1);
+    machine.apply(0, submit(1, kept()));
+    machine.apply(0, complete(1, 1, 202));
+    machine.apply(1000, Command::Due);
+    assert_eq!(machine.started(2000, Command::Due), [1]);
+
+    machine.apply(2000, report_success(1));
+    machine.apply(2000, complete(1, 2, 500));
+
+    assert_eq!(machine.outcome(1), Some(CallOutcome::Succeeded));
+}
+
+#[test]
+fn a_result_has_the_retention_that_applies_when_its_call_ends() {
+    let mut machine = machine(1);
+    machine.apply(0, submit(1, kept()));
+    let shorter = Policy {
+        result_ttl_ms: 500,
+        ..policy()
+    };
+    machine.apply(0, configure("a", 1, shorter));
+    machine.apply(0, complete(1, 1, 200));
+
+    assert_eq!(next_due_ms(&machine.tables).unwrap(), Some(500));
+}
+
 fn files(first: u8) -> ResponseContent {
     ResponseContent::Files {
         ids: vec![id(first), id(first + 1)],
@@ -511,7 +564,7 @@ fn stores_an_event_for_all_functions_or_for_none() {
         (|quota| quota.function_requests = 1, Limit::FunctionRequests),
         // Each of the calls would fit alone.
         (|quota| quota.total_requests = 2, Limit::TotalRequests),
-        (|quota| quota.total_bytes = 1000, Limit::TotalBytes),
+        (|quota| quota.total_bytes = 1800, Limit::NamespaceShare),
     ];
 
     for (change, limit) in cases {

@@ -57,24 +57,26 @@ prop_compose! {
     fn any_request()(
         number in 0..30_u8,
         function in any_function(),
-        retries in 0..3_usize,
-        delay_ms in 0..300_u64,
     ) -> Enqueue {
-        let policy = Policy {
-            timeout_ms: 1000,
-            retry_delays_ms: vec![delay_ms; retries],
-            retry_statuses: vec![500],
-            ..Policy::default()
-        };
         Enqueue {
             id: id(number),
             function,
-            policy,
             request: vec![number; 10].into(),
             position: LogPosition::default(),
             body_file: None,
             client: ClientId::Gateway,
         }
+    }
+}
+
+prop_compose! {
+    fn any_settings()(
+        (function, slots) in function_and_count(),
+        timeout_ms in 500..1500_u64,
+        retry_delays_ms in prop::collection::vec(0..300_u64, 0..3),
+    ) -> Command {
+        let policy = Policy { timeout_ms, retry_delays_ms, ..super::policy() };
+        Command::Configure { function, slots, policy }
     }
 }
 
@@ -120,8 +122,7 @@ fn fixed_command() -> impl Strategy<Value = Command> {
             .prop_map(|(id, succeeded)| Command::CompletionReport { id, succeeded }),
         3 => (1..4_u64, 1..3_u64)
             .prop_map(|(node, incarnation)| Command::PeerUp(PeerRun { node, incarnation })),
-        3 => function_and_count()
-            .prop_map(|(function, slots)| Command::Capacity { function, slots, interval_us: 0 }),
+        3 => any_settings(),
         1 => (any_function(), any::<bool>())
             .prop_map(|(function, paused)| Command::Pause { function, paused }),
         1 => any_id().prop_map(Command::Replay),
@@ -151,7 +152,7 @@ pub(super) fn step() -> impl Strategy<Value = Step> {
 enum Phase {
     Ready,
     Running(PeerRun),
-    Accepted,
+    Accepted(PeerRun),
     Waiting,
     /// A dead letter with its sequence number.
     Dead(u64),
@@ -161,7 +162,8 @@ enum Phase {
 struct Item {
     id: RequestId,
     function: FunctionId,
-    policy: Policy,
+    /// Its place in the line, which a failure takes away.
+    place: Option<u64>,
     phase: Phase,
     order: u64,
     due: Option<u64>,
@@ -174,6 +176,13 @@ struct Item {
 impl Item {
     fn is_running(&self) -> bool {
         matches!(self.phase, Phase::Running(_))
+    }
+
+    fn holder(&self) -> Option<PeerRun> {
+        match self.phase {
+            Phase::Running(by) | Phase::Accepted(by) => Some(by),
+            _ => None,
+        }
     }
 
     fn runs_on(&self, node: u64) -> bool {
@@ -200,6 +209,7 @@ struct ModelFunction {
     id: FunctionId,
     slots: u32,
     paused: bool,
+    policy: Policy,
 }
 
 struct ModelPeer {
@@ -224,7 +234,16 @@ impl Model {
     /// The command that a step means here and now.
     pub(super) fn concrete(&self, step: Step) -> (u64, Command) {
         let command = match step {
-            Step::Fixed(command) => *command,
+            Step::Fixed(command) => match *command {
+                // A process that was removed never registers again under the same number.
+                Command::PeerUp(run)
+                    if self.process_of(run.node) != run
+                        && self.items.iter().any(|item| item.holder() == Some(run)) =>
+                {
+                    Command::Due
+                }
+                command => command,
+            },
             Step::Complete {
                 pick,
                 wrong_attempt,
@@ -285,7 +304,7 @@ impl Model {
             match item.phase {
                 Phase::Ready => counts.ready += 1,
                 Phase::Running(_) => counts.running += 1,
-                Phase::Accepted => counts.accepted += 1,
+                Phase::Accepted(_) => counts.accepted += 1,
                 Phase::Waiting => counts.waiting += 1,
                 Phase::Dead(_) => counts.dead += 1,
             }
@@ -305,9 +324,14 @@ impl Model {
             Command::PeerDraining(run) => self.peer_draining(*run),
             Command::PeerDown(run) => self.peer_down(*run),
 
-            Command::Capacity {
-                function, slots, ..
-            } => self.set(function, |queue| queue.slots = *slots),
+            Command::Configure {
+                function,
+                slots,
+                policy,
+            } => self.set(function, |queue| {
+                queue.slots = *slots;
+                queue.policy = policy.clone();
+            }),
             Command::Pause { function, paused } => {
                 self.set(function, |queue| queue.paused = *paused)
             }
@@ -423,6 +447,11 @@ impl Model {
         Reply::Done
     }
 
+    fn policy_of(&mut self, at: usize) -> Policy {
+        let function = self.items[at].function.clone();
+        self.find_or_create(&function).policy.clone()
+    }
+
     fn find(&self, id: RequestId) -> Option<usize> {
         self.items.iter().position(|item| item.id == id)
     }
@@ -441,6 +470,7 @@ impl Model {
             id: id.clone(),
             slots: 0,
             paused: false,
+            policy: Policy::default(),
         });
         self.functions.last_mut().unwrap()
     }
@@ -459,7 +489,7 @@ impl Model {
         self.items.push(Item {
             id: enqueue.id,
             function: enqueue.function.clone(),
-            policy: enqueue.policy.clone(),
+            place: None,
             phase: Phase::Ready,
             order: self.order,
             due: None,
@@ -478,7 +508,7 @@ impl Model {
         let in_queue = of_function.count() as u64;
         let free_in_queue = self.limits.function_requests.saturating_sub(in_queue);
         let free_in_store = self.limits.total_requests.saturating_sub(in_store);
-        let free_in_namespace = free_in_store.saturating_sub(self.limits.total_requests / 9);
+        let free_in_namespace = free_in_store.saturating_sub(self.limits.total_requests / 4);
 
         if free_in_queue == 0 {
             Some(Limit::FunctionRequests)
@@ -502,6 +532,13 @@ impl Model {
     }
 
     fn dispatch(&mut self, function: &FunctionId) {
+        self.order += 1;
+        for item in &mut self.items {
+            if item.phase == Phase::Ready {
+                item.place.get_or_insert(self.order);
+            }
+        }
+
         while self.has_free_slot(function)
             && let Some(to) = self.least_loaded_peer()
             && let Some(at) = self.oldest_ready(function)
@@ -521,29 +558,35 @@ impl Model {
     fn least_loaded_peer(&self) -> Option<PeerRun> {
         let candidates = self.peers.iter().filter(|(_, peer)| !peer.is_draining);
         let node = candidates.map(|(node, _)| *node).min_by_key(|&node| {
-            let load = self.items.iter().filter(|item| item.runs_on(node)).count();
+            let process = Some(self.process_of(node));
+            let load = self
+                .items
+                .iter()
+                .filter(|item| item.holder() == process)
+                .count();
             (load, node <= self.last_assigned, node)
         })?;
         Some(self.process_of(node))
     }
 
     fn start(&mut self, at: usize, to: PeerRun) {
+        let policy = self.policy_of(at);
         self.last_assigned = to.node;
         let item = &mut self.items[at];
         item.attempts += 1;
         item.tries += 1;
         item.phase = Phase::Running(to);
-        item.due = Some(self.now_ms + item.policy.timeout_ms + LEASE_GRACE_MS);
+        item.due = Some(self.now_ms + policy.timeout_ms + LEASE_GRACE_MS);
 
         self.effects.push(StateEffect::Assigned(Assignment {
             to,
             id: item.id,
             attempt: item.attempts,
             try_number: item.tries,
-            is_last_try: item.tries as usize > item.policy.retry_delays_ms.len(),
+            is_last_try: item.tries as usize > policy.retry_delays_ms.len(),
             function: item.function.clone(),
             client: ClientId::Gateway,
-            timeout_ms: item.policy.timeout_ms,
+            timeout_ms: policy.timeout_ms,
             enqueued_ms: item.enqueued_ms,
             receivers: 0,
         }));
@@ -560,11 +603,11 @@ impl Model {
             AttemptEnd::ReportedFailure
         };
         match self.items[at].phase {
-            Phase::Running(_) | Phase::Accepted => {
+            Phase::Running(_) | Phase::Accepted(_) => {
                 self.revoke(at);
                 self.end(at, &end);
             }
-            Phase::Ready | Phase::Waiting if succeeded => self.remove(at),
+            _ if succeeded => self.remove(at),
             _ => return Reply::Stale,
         }
         Reply::Done
@@ -572,7 +615,7 @@ impl Model {
 
     fn revoke(&mut self, at: usize) {
         let item = &self.items[at];
-        if let Phase::Running(from) = item.phase {
+        if let Some(from) = item.holder() {
             self.effects.push(StateEffect::Revoked {
                 id: item.id,
                 attempt: item.attempts,
@@ -599,7 +642,7 @@ impl Model {
 
     fn oldest_ready(&self, function: &FunctionId) -> Option<usize> {
         self.first_by(|item| match item.phase {
-            Phase::Ready if item.function == *function => Some(item.order),
+            Phase::Ready if item.function == *function => item.place,
             _ => None,
         })
     }
@@ -625,7 +668,10 @@ impl Model {
                     self.revoke(at);
                     self.end(at, &AttemptEnd::TimedOut);
                 }
-                Phase::Accepted => self.end(at, &AttemptEnd::ReportTimedOut),
+                Phase::Accepted(_) => {
+                    self.revoke(at);
+                    self.end(at, &AttemptEnd::ReportTimedOut);
+                }
                 Phase::Dead(_) => self.remove(at),
             }
         }
@@ -635,9 +681,10 @@ impl Model {
     }
 
     fn end(&mut self, at: usize, end: &AttemptEnd) {
+        let policy = self.policy_of(at);
         let item = &mut self.items[at];
         let function = item.function.clone();
-        assert!(matches!(item.phase, Phase::Running(_) | Phase::Accepted));
+        let by = item.holder().unwrap();
         if *end == AttemptEnd::PeerLost {
             item.losses += 1;
         }
@@ -645,8 +692,8 @@ impl Model {
         match end {
             AttemptEnd::Status(200) | AttemptEnd::ReportedSuccess => self.remove(at),
             AttemptEnd::Status(202) => {
-                item.phase = Phase::Accepted;
-                item.due = Some(self.now_ms + item.policy.timeout_ms);
+                item.phase = Phase::Accepted(by);
+                item.due = Some(self.now_ms + policy.timeout_ms);
             }
             AttemptEnd::Returned => {
                 item.tries -= 1;
@@ -665,8 +712,10 @@ impl Model {
     }
 
     fn retry(&mut self, at: usize, delay_min_ms: u64) {
+        let policy = self.policy_of(at);
         let item = &mut self.items[at];
-        match item.policy.retry_delays_ms.get(item.tries as usize - 1) {
+        item.place = None;
+        match policy.retry_delays_ms.get(item.tries as usize - 1) {
             Some(&delay_ms) => item.retry_after(self.now_ms, delay_ms.max(delay_min_ms)),
             None => self.dead_letter(at),
         }
@@ -685,6 +734,7 @@ impl Model {
     fn requeue(&mut self, at: usize) {
         let item = &mut self.items[at];
         item.make_ready();
+        item.place = None;
         item.tries = 0;
         item.losses = 0;
         let function = item.function.clone();
@@ -716,8 +766,9 @@ impl Model {
 
     fn lose(&mut self, node: u64) {
         self.peers.remove(&node);
-        // The items are in order of arrival.
-        while let Some(at) = self.items.iter().position(|item| item.runs_on(node)) {
+        while let Some(at) =
+            self.first_by(|item| item.runs_on(node).then_some((item.due, item.order)))
+        {
             self.end(at, &AttemptEnd::PeerLost);
         }
     }

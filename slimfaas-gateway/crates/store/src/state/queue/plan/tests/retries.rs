@@ -1,6 +1,8 @@
 //! Turns and the retry budget: whole queues against functions that fail, are overloaded or get bad
 //! calls.
 
+mod workloads;
+
 use std::net::Ipv4Addr;
 
 use super::*;
@@ -29,8 +31,6 @@ struct Received {
 struct Run {
     machine: Machine,
     now_ms: u64,
-    delays_ms: Vec<u64>,
-    postponement_ms: u64,
     /// The time that the function takes for a success, and for a failure.
     latency_ms: u64,
     failure_latency_ms: u64,
@@ -46,8 +46,6 @@ impl Run {
         let mut run = Self {
             machine: Machine::default(),
             now_ms: DAY_MS,
-            delays_ms: DELAYS_MS.to_vec(),
-            postponement_ms: HOUR_MS,
             latency_ms: 50,
             failure_latency_ms: 10,
             assigned: Vec::new(),
@@ -55,7 +53,14 @@ impl Run {
             received: Vec::new(),
         };
         run.apply(up(1));
-        run.apply(budget("f", SLOTS));
+        let policy = Policy {
+            timeout_ms: 2 * MINUTE_MS,
+            retry_delays_ms: DELAYS_MS.to_vec(),
+            retry_statuses: vec![429, 500, 502, 503, 504],
+            postponement_ms: HOUR_MS,
+            ..Policy::default()
+        };
+        run.apply(configure("f", SLOTS, policy));
         run
     }
 
@@ -69,18 +74,16 @@ impl Run {
         reply
     }
 
+    fn configure(&mut self, change: impl FnOnce(&mut FunctionQueue)) {
+        let mut queue = self.queue();
+        change(&mut queue);
+        self.apply(configure("f", queue.slots, queue.policy));
+    }
+
     fn request(&self, sender: u8, call: u64) -> Enqueue {
-        let policy = Policy {
-            timeout_ms: 2 * MINUTE_MS,
-            retry_delays_ms: self.delays_ms.clone(),
-            retry_statuses: vec![429, 500, 502, 503, 504],
-            postponement_ms: self.postponement_ms,
-            ..Policy::default()
-        };
         Enqueue {
             id: RequestId(u128::from(call).to_be_bytes()),
             function: function("f"),
-            policy,
             request: Bytes::new(),
             position: LogPosition::default(),
             body_file: None,
@@ -184,50 +187,20 @@ fn bad_if(status: u16, is_bad: impl Fn(u64) -> bool) -> impl FnMut(Received) -> 
     move |request| AttemptEnd::Status(if is_bad(request.call) { status } else { 200 })
 }
 
-/// Fails all requests between these seconds of the run.
-fn outage(from_secs: u64, to_secs: u64) -> impl FnMut(Received) -> AttemptEnd {
-    move |request| {
-        let secs = (request.time_ms - DAY_MS) / SECOND_MS;
-        let is_down = (from_secs..to_secs).contains(&secs);
-        AttemptEnd::Status(if is_down { 500 } else { 200 })
-    }
-}
-
-/// Returns a seeded generator (xorshift) that yields `true` with a probability of `percent`.
-fn chance(percent: u64) -> impl FnMut() -> bool {
-    let mut state = 0x9e37_79b9_7f4a_7c15_u64;
-    move || {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        (state >> 33) % 100 < percent
-    }
-}
-
-#[test]
-fn a_batch_of_good_calls_succeeds() {
-    let mut run = Run::new();
-    run.send(1, 0..1000);
-    run.serve(MINUTE_MS, always(200));
-
-    run.assert_ended(1000, 0);
-}
-
 #[test]
 fn an_outage_costs_each_call_two_attempts() {
     let refused = AttemptEnd::Failed("connection refused".to_owned());
 
-    // Each case has the slots, the failure with its latency, and the dead letters. A single slow slot
-    // makes a quiet queue, whose first five calls use up the tokens.
-    for (slots, failure, latency_ms, dead) in [
-        (SLOTS, AttemptEnd::Status(503), 5, 0),
-        (SLOTS, AttemptEnd::Status(429), 5, 0),
-        (SLOTS, refused, 5, 0),
-        (SLOTS, AttemptEnd::TimedOut, 2 * MINUTE_MS, 0),
-        (1, AttemptEnd::Status(500), 5 * SECOND_MS, 5),
+    // Each case has the slots, and the failure with its latency.
+    for (slots, failure, latency_ms) in [
+        (SLOTS, AttemptEnd::Status(503), 5),
+        (SLOTS, AttemptEnd::Status(429), 5),
+        (SLOTS, refused, 5),
+        (SLOTS, AttemptEnd::TimedOut, 2 * MINUTE_MS),
+        (1, AttemptEnd::Status(500), 5 * SECOND_MS),
     ] {
         let mut run = Run::new();
-        run.apply(budget("f", slots));
+        run.configure(|queue| queue.slots = slots);
         run.failure_latency_ms = latency_ms;
         run.send(1, 0..1000);
 
@@ -235,7 +208,7 @@ fn an_outage_costs_each_call_two_attempts() {
         assert!(run.received.len() < 2050, "{}", run.received.len());
 
         run.serve(5 * MINUTE_MS, always(200));
-        run.assert_ended(1000 - dead, dead);
+        run.assert_ended(1000, 0);
     }
 }
 
@@ -250,21 +223,6 @@ fn the_time_since_the_last_dead_letter_does_not_delay_the_probes_of_an_outage() 
     run.serve(MINUTE_MS, always(200));
 
     run.assert_ended(50, 10);
-}
-
-#[test]
-fn calls_that_arrive_during_an_outage_outlast_it() {
-    // Each case has the calls, the time between them, and the dead letters.
-    for (calls, interval_ms, dead) in [(1500, 200, 0), (9, 20 * SECOND_MS, 5)] {
-        let mut run = Run::new();
-        for call in 0..calls {
-            run.send(1, [call]);
-            run.serve(interval_ms, outage(0, 180));
-        }
-
-        run.serve(2 * MINUTE_MS, always(200));
-        run.assert_ended(calls - dead, dead);
-    }
 }
 
 #[test]
@@ -287,89 +245,6 @@ fn calls_outlast_an_outage_in_which_a_tenth_of_the_attempts_succeed() {
 }
 
 #[test]
-fn a_batch_outlasts_an_outage_that_interrupts_it() {
-    let mut run = Run::new();
-    run.send(1, 0..3000);
-    run.serve(DRAIN_MS, outage(2, 302));
-
-    run.assert_ended(3000, 0);
-}
-
-#[test]
-fn a_batch_outlasts_a_partial_outage_that_interrupts_it() {
-    let mut run = Run::new();
-    run.send(1, 0..3000);
-    run.serve(2 * SECOND_MS, always(200));
-
-    let mut succeeds = chance(10);
-    run.serve(5 * MINUTE_MS, |_| {
-        AttemptEnd::Status(if succeeds() { 200 } else { 500 })
-    });
-
-    run.serve(DRAIN_MS, always(200));
-    run.assert_ended(3000, 0);
-}
-
-#[test]
-fn a_stream_outlasts_an_outage_that_interrupts_it() {
-    let mut run = Run::new();
-    for call in 0..1500 {
-        run.send(1, [call]);
-        run.serve(200, outage(30, 210));
-    }
-
-    run.serve(DRAIN_MS, always(200));
-    run.assert_ended(1500, 0);
-}
-
-#[test]
-fn good_calls_that_fail_by_chance_outlast_the_bad_ones_of_their_batch() {
-    let mut run = Run::new();
-    run.send(1, 0..1000);
-
-    let mut fails = chance(5);
-    run.serve(DRAIN_MS, |request| {
-        let is_bad = matches!(request.call % 10, 3 | 6 | 9);
-        AttemptEnd::Status(if is_bad || fails() { 500 } else { 200 })
-    });
-
-    run.assert_ended(700, 300);
-}
-
-#[test]
-fn good_calls_succeed_in_a_stream_of_mostly_bad_ones() {
-    let mut run = Run::new();
-    let mut respond = bad_if(500, |call| matches!(call % 10, 1..=9));
-    for round in 0..30 {
-        run.send(1, round * 10..(round + 1) * 10);
-        run.serve(4 * SECOND_MS, &mut respond);
-    }
-
-    run.serve(DRAIN_MS, respond);
-    run.assert_ended(30, 270);
-}
-
-#[test]
-fn good_calls_succeed_behind_calls_that_hang() {
-    let respond = |request: Received| match request.call {
-        0..12 => AttemptEnd::TimedOut,
-        _ => AttemptEnd::Status(200),
-    };
-    let mut run = Run::new();
-    run.failure_latency_ms = 2 * MINUTE_MS;
-    run.send(1, 0..12);
-    run.serve(130 * SECOND_MS, respond);
-
-    for call in 12..66 {
-        run.send(1, [call]);
-        run.serve(5 * SECOND_MS, respond);
-    }
-
-    run.serve(DRAIN_MS, respond);
-    run.assert_ended(54, 12);
-}
-
-#[test]
 fn bad_calls_hardly_slow_the_good_ones_of_their_batch() {
     // A batch without failures takes five seconds.
     for status in [429, 500, 503] {
@@ -389,7 +264,7 @@ fn bad_calls_hardly_slow_the_good_ones_of_their_batch() {
 fn a_lone_failing_call_follows_its_policy_with_jitter() {
     for delays_ms in [DELAYS_MS.to_vec(), vec![SECOND_MS; 30]] {
         let mut run = Run::new();
-        run.delays_ms.clone_from(&delays_ms);
+        run.configure(|queue| queue.policy.retry_delays_ms.clone_from(&delays_ms));
         run.failure_latency_ms = 0;
         run.send(1, [7]);
         run.serve(MINUTE_MS, always(500));
@@ -429,7 +304,7 @@ fn a_due_probe_wakes_a_function_that_has_no_slots() {
     let mut run = Run::new();
     run.send(1, 0..50);
     run.serve(20 * MINUTE_MS, always(500));
-    run.apply(budget("f", 0));
+    run.configure(|queue| queue.slots = 0);
     run.serve(10 * MINUTE_MS, always(500));
 
     assert!(run.queue().ready > 0);
@@ -451,7 +326,7 @@ fn a_release_refills_the_budget() {
 fn without_a_budget_each_call_follows_its_policy() {
     for status in [429, 500] {
         let mut run = Run::new();
-        run.postponement_ms = 0;
+        run.configure(|queue| queue.policy.postponement_ms = 0);
         run.send(1, 0..100);
         run.serve(20 * SECOND_MS, always(status));
 
@@ -464,7 +339,7 @@ fn without_a_budget_each_call_follows_its_policy() {
 fn a_call_without_retries_is_never_sent_twice() {
     for status in [429, 503] {
         let mut run = Run::new();
-        run.delays_ms.clear();
+        run.configure(|queue| queue.policy.retry_delays_ms.clear());
         run.send(1, 0..100);
         run.serve(MINUTE_MS, always(status));
 
@@ -490,27 +365,31 @@ fn retries_and_probes_wait_for_retry_after() {
 }
 
 #[test]
-fn retries_that_hang_leave_half_of_the_slots_to_first_attempts() {
+fn the_backlog_of_an_outage_takes_all_slots_and_counts_as_demand() {
     let mut run = Run::new();
-    run.failure_latency_ms = 2 * MINUTE_MS;
-    run.send(1, 0..10);
-    run.serve(3 * MINUTE_MS, |_| AttemptEnd::TimedOut);
+    run.latency_ms = 5 * SECOND_MS;
+    run.send(1, 0..200);
+    run.serve(20 * SECOND_MS, always(503));
+    assert_eq!(run.queue().deliverable(), 0);
 
-    run.send(1, 100..110);
-    assert_eq!(run.assigned.len(), 5);
+    run.serve(25 * SECOND_MS, always(200));
+    let queue = run.queue();
+    assert!(queue.postponed > 100);
+    assert_eq!(
+        (queue.running, queue.deliverable()),
+        (10, queue.pending() - 10)
+    );
 }
 
 #[test]
-fn the_failures_of_one_client_do_not_postpone_the_retries_of_another() {
-    const OTHER: u64 = 100_000;
-
+fn turning_the_budget_off_releases_the_postponed_retries() {
     let mut run = Run::new();
-    run.send(1, 0..1000);
+    run.send(1, 0..1500);
     run.serve(10 * MINUTE_MS, always(500));
 
-    run.send(2, [OTHER]);
-    run.serve(20 * SECOND_MS, always(500));
-    assert_eq!(run.times_of(OTHER).len(), 4);
+    run.configure(|queue| queue.policy.postponement_ms = 0);
+    run.serve(MINUTE_MS, always(500));
+    run.assert_ended(0, 1500);
 }
 
 #[test]
@@ -553,7 +432,7 @@ fn backlogs_advance_equally_and_each_in_order() {
 #[test]
 fn new_clients_cannot_starve_a_backlog() {
     let mut run = Run::new();
-    run.apply(budget("f", 1));
+    run.configure(|queue| queue.slots = 1);
     run.latency_ms = SECOND_MS;
     run.send(0, 0..3);
 
@@ -585,32 +464,13 @@ fn calls_with_one_ordering_key_outlast_an_outage_in_order() {
 }
 
 #[test]
-fn a_function_that_limits_its_rate_gets_all_calls() {
-    let mut run = Run::new();
-    run.send(1, 0..1000);
-
-    let mut by_second = BTreeMap::new();
-    run.serve(10 * MINUTE_MS, |request| {
-        let requests = by_second.entry(request.time_ms / SECOND_MS).or_insert(0);
-        *requests += 1;
-        AttemptEnd::Status(if *requests <= 10 { 200 } else { 429 })
-    });
-
-    run.assert_ended(1000, 0);
-    let secs = run.last_request_secs(|_| true);
-    let requests = run.received.len();
-    assert!(secs < 150 && requests < 6000, "{requests} in {secs} s");
-}
-
-#[test]
 fn a_rate_limit_spaces_all_attempts() {
     for (per_second, burst) in [(5, 1), (1000, 50)] {
         let mut run = Run::new();
         run.latency_ms = 5;
-        run.apply(Command::Capacity {
-            function: function("f"),
-            slots: 100,
-            interval_us: 1_000_000 / per_second,
+        run.configure(|queue| {
+            queue.slots = 100;
+            queue.policy.interval_us = 1_000_000 / per_second;
         });
         let calls = 10 * per_second;
         run.send(1, 0..calls);

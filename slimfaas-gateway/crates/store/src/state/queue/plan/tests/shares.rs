@@ -48,22 +48,6 @@ struct Store {
     when_full: WhenFull,
 }
 
-/// Parses `namespace/name`, or a name in the namespace of the other tests.
-fn function(name: &str) -> FunctionId {
-    match name.split_once('/') {
-        Some((namespace, name)) => FunctionId::new(namespace, name),
-        None => super::function(name),
-    }
-}
-
-fn budget(name: &str, slots: u32) -> Command {
-    Command::Capacity {
-        function: function(name),
-        slots,
-        interval_us: 0,
-    }
-}
-
 fn client(number: u32) -> ClientId {
     if number == BLOG {
         return "namespace:blog".parse().unwrap();
@@ -93,6 +77,42 @@ impl Store {
         }
     }
 
+    fn configure(&mut self, name: &str, slots: u32) {
+        let policy = Policy {
+            when_full: self.when_full,
+            retry_statuses: vec![503],
+            ..policy()
+        };
+        self.machine.apply(0, configure(name, slots, policy));
+    }
+
+    /// Returns a store in which the results of `HONEST` fill its share of `f`, with its 100 calls.
+    fn with_unread_results() -> (Self, Vec<RequestId>) {
+        let mut store = Self::new(256 * MIB);
+        let ids = (0..100)
+            .map(|_| store.send(HONEST, "f", 0, Call::Kept(MIB)).unwrap())
+            .collect();
+        assert_eq!(
+            store.machine.of("f").waits(),
+            [(WaitReason::UnreadResults, 43)]
+        );
+        (store, ids)
+    }
+
+    /// Answers all attempts with `bytes`, and reads each result at once. Returns the attempts.
+    fn drain(&mut self, bytes: u64) -> usize {
+        let mut attempts = 0;
+        while let Some(&id) = ids_in(&self.machine.tables, StateTable::Held)
+            .unwrap()
+            .first()
+        {
+            self.answer(id, 200, bytes);
+            self.propose(Command::ResultRead(id));
+            attempts += 1;
+        }
+        attempts
+    }
+
     fn next_id(&mut self) -> RequestId {
         self.calls += 1;
         RequestId(self.calls.to_be_bytes())
@@ -106,7 +126,7 @@ impl Store {
         bytes: u64,
         call: Call,
     ) -> std::result::Result<RequestId, Limit> {
-        self.machine.apply(0, budget(name, u32::MAX));
+        self.configure(name, u32::MAX);
         let enqueue = self.request(sender, name, bytes);
         let id = enqueue.id;
         let options = Box::new(self.options(id, name, call));
@@ -128,12 +148,6 @@ impl Store {
         Enqueue {
             id: self.next_id(),
             function: function(name),
-            policy: Policy {
-                timeout_ms: 1000,
-                retry_delays_ms: vec![1000],
-                when_full: self.when_full,
-                ..Policy::default()
-            },
             request: Bytes::new(),
             position: LogPosition::default(),
             body_file: (bytes > 0).then(|| file(bytes)),
@@ -159,7 +173,6 @@ impl Store {
                     id: self.next_id(),
                     queue: function(name).part(StoredPart::Callbacks),
                     target: "http://hooks.test/".to_owned(),
-                    policy: Policy::default(),
                     is_internal: false,
                     context: Vec::new(),
                 });
@@ -221,7 +234,7 @@ impl Store {
 
     /// Fills a client's share of a function without slots. Returns the calls.
     fn backlog(&mut self, sender: u32, name: &str, bytes: u64, call: Call) -> Vec<RequestId> {
-        self.machine.apply(0, budget(name, 0));
+        self.configure(name, 0);
         std::iter::from_fn(|| self.submit(sender, name, bytes, call)).collect()
     }
 
@@ -342,12 +355,11 @@ fn callbacks_of_one_client_do_not_close_their_queue() {
 
 #[test]
 fn the_results_of_dead_letters_do_not_close_their_queue() {
-    for (call_bytes, response_bytes) in [(0, 0), (20 * KIB, 10 * KIB)] {
+    for (call_bytes, response_bytes) in [(0, 0), (20 * KIB, 8 * KIB)] {
         let mut store = Store::new(2 * MIB);
         let ids = store.backlog(ATTACKER, "f", call_bytes, Call::Kept(0));
 
-        // A success suggests that the results will replace their calls.
-        store.machine.apply(0, budget("f", 1));
+        store.configure("f", 1);
         store.answer(ids[0], 200, 0);
         for id in &ids[1..] {
             store.answer(*id, 404, response_bytes);
@@ -364,36 +376,18 @@ fn the_results_of_dead_letters_do_not_close_their_queue() {
 }
 
 #[test]
-fn the_result_of_a_dead_letter_does_not_take_the_room_of_its_call() {
-    let mut store = Store::new(256 * MIB);
-    let id = store
-        .submit(ATTACKER, "f", 16 * MIB, Call::Kept(0))
-        .unwrap();
-    store.fill(ATTACKER, "f", Call::Delayed);
-
-    store.answer(id, 404, 16 * MIB);
-
-    let dropped = ResponseContent::Dropped(DropReason::Quota);
-    assert_eq!(store.body_of(id), Some(dropped));
-    store.assert_open("f");
-}
-
-#[test]
-fn a_response_evicts_nothing_if_it_can_never_fit_or_takes_the_room_of_its_call() {
-    for (call_bytes, response_bytes) in [(0, 16 * MIB), (12 * MIB, 16 * MIB)] {
+fn a_response_evicts_only_results_and_none_if_it_can_never_fit() {
+    for (bytes, fits) in [(60 * MIB, true), (120 * MIB, false)] {
         let mut store = Store::new(256 * MIB);
         store.when_full = WhenFull::DropOldest;
-        let keyed = store.send(HONEST, "f", 0, Call::Keyed).unwrap();
-        let id = store
-            .submit(HONEST, "f", call_bytes, Call::Kept(0))
-            .unwrap();
-        let other_bytes = 113 * MIB - call_bytes;
-        store.send(HONEST, "f", other_bytes, Call::Delayed).unwrap();
+        let old = store.send(HONEST, "f", 0, Call::Kept(60 * MIB)).unwrap();
+        let new = store.send(HONEST, "f", 0, Call::Kept(bytes)).unwrap();
 
-        store.answer(id, 200, response_bytes);
-
-        assert!(store.has_key(keyed));
-        assert_eq!(store.has_whole_result(id), call_bytes > 0);
+        assert!(store.has_key(old));
+        assert_eq!(
+            [old, new].map(|id| store.has_whole_result(id)),
+            [!fits, fits]
+        );
     }
 }
 
@@ -412,40 +406,148 @@ fn large_calls_do_not_fill_the_queue_of_their_callbacks() {
 #[test]
 fn cancellations_do_not_fill_the_queue_of_their_callbacks() {
     let mut store = Store::new(2 * MIB);
-    let mut replies = Vec::new();
     for id in store.backlog(ATTACKER, "f", 0, Call::CalledBack(0)) {
-        replies.push(store.propose(Command::Cancel(id)));
+        let before = store.machine.total_bytes();
+        assert_eq!(store.propose(Command::Cancel(id)), Reply::Done);
+        assert!(store.machine.total_bytes() <= before);
     }
 
-    assert_eq!(replies[0], Reply::Done);
-    assert!(matches!(replies.last(), Some(Reply::Refused(_))));
     store.send(HONEST, "f", KIB, Call::CalledBack(KIB)).unwrap();
 }
 
 #[test]
-fn a_full_backlog_drains_although_each_response_takes_most_of_the_free_room() {
-    let mut store = Store::new(256 * MIB);
-    let ids = store.backlog(HONEST, "f", MIB, Call::Kept(0));
-    store.machine.apply(0, budget("f", 1));
+fn full_shares_drain_with_one_attempt_and_a_whole_result_for_each_call() {
+    for (clients, call_bytes, response_bytes) in [(1, MIB, 12 * MIB), (3, 250_000, MIB)] {
+        let mut store = Store::new(256 * MIB);
+        let mut calls = 0;
+        for sender in 1..=clients {
+            calls += store.backlog(sender, "f", call_bytes, Call::Kept(0)).len();
+        }
+        store.configure("f", 10);
 
-    for id in ids {
-        store.answer(id, 200, 10 * MIB);
-        assert!(store.has_whole_result(id));
-        store.machine.apply(0, Command::ResultRead(id));
+        assert_eq!(store.drain(response_bytes), calls);
+        let queue = store.machine.of("f");
+        assert_eq!((queue.pending(), queue.retained.dropped_bodies), (0, 0));
     }
 }
 
 #[test]
-fn cancelling_a_call_whose_response_has_no_room_lets_the_next_one_start() {
+fn dead_letters_take_no_room_from_responses() {
     let mut store = Store::new(256 * MIB);
-    store.fill(ATTACKER, "f", Call::Failing(404));
-    let large = store.send(HONEST, "f", 0, Call::Kept(12 * MIB)).unwrap();
-    store.submit(HONEST, "f", 0, Call::Kept(0)).unwrap();
-    assert_eq!(store.machine.of("f").awaiting_room, 2);
+    store
+        .send(HONEST, "f", 110 * MIB, Call::Failing(404))
+        .unwrap();
+    let id = store.send(HONEST, "f", 0, Call::Kept(15 * MIB)).unwrap();
+    assert!(store.has_whole_result(id));
+}
 
-    store.propose(Command::Cancel(large));
+#[test]
+fn the_oldest_read_results_make_room_for_anyone() {
+    let mut store = Store::new(256 * MIB);
+    let mut ids = Vec::new();
+    for (user, name) in (1..200).rev().zip(["f", "blog/g"].into_iter().cycle()) {
+        let id = store.send(user, name, 0, Call::Kept(2 * MIB)).unwrap();
+        assert!(store.has_whole_result(id));
+        store.propose(Command::ResultRead(id));
+        ids.push(id);
+    }
 
-    assert_eq!(store.machine.of("f").running, 1);
+    let kept: Vec<_> = ids.iter().map(|id| store.has_whole_result(*id)).collect();
+    assert!(kept.is_sorted() && !kept[0] && kept[150]);
+    check_accounts(&store.machine);
+}
+
+#[test]
+fn a_delivered_callback_counts_as_reading() {
+    let mut store = Store::new(256 * MIB);
+    store.configure("f", 1);
+    let enqueue = store.request(HONEST, "f", 0);
+    let id = enqueue.id;
+    let mut options = Box::new(store.options(id, "f", Call::Kept(0)));
+    options.callback = store.options(id, "f", Call::CalledBack(0)).callback;
+    store.propose(Command::Submit { enqueue, options });
+    store.answer(id, 200, 0);
+    assert_eq!(store.machine.of("f").held.read_results.count, 0);
+
+    assert_eq!(store.drain(0), 1);
+    assert_eq!(store.machine.of("f").held.read_results.count, 1);
+}
+
+#[test]
+fn retries_plain_calls_and_other_clients_pass_the_calls_that_await_room() {
+    let (mut store, ids) = Store::with_unread_results();
+    store.configure("f", 2);
+    store.propose(Command::ResultRead(ids[0]));
+    store.answer(ids[58], 200, MIB);
+    store.answer(ids[57], 503, 0);
+
+    store.machine.apply(1000, Command::Due);
+    store.submit(HONEST, "f", 0, Call::Keyed).unwrap();
+    store.submit(3, "f", 0, Call::Kept(0)).unwrap();
+
+    assert_eq!(store.drain(MIB), 3);
+    assert!(store.has_whole_result(ids[57]));
+}
+
+#[test]
+fn calls_await_room_without_waking_their_function_until_a_remedy() {
+    let drop_oldest = Policy {
+        when_full: WhenFull::DropOldest,
+        ..policy()
+    };
+    let forget = Command::Forget {
+        function: function("f"),
+        client: None,
+        max: 10,
+    };
+
+    for remedy in [
+        configure("f", 0, drop_oldest),
+        forget,
+        Command::ResultRead(id(1)),
+    ] {
+        let (mut store, _) = Store::with_unread_results();
+        store.configure("f", 0);
+        for second in 0..60 {
+            store.machine.apply(second * 1000, Command::Due);
+            assert_eq!(store.machine.of("f").active(), 0);
+        }
+
+        store.propose(remedy);
+        store.machine.apply(65_000, Command::Due);
+        assert_eq!(store.machine.of("f").active(), 43);
+    }
+}
+
+#[test]
+fn each_full_namespace_leaves_half_of_the_rest() {
+    let mut store = Store::new(256 * MIB);
+    for (tenant, free_mib) in [48, 24, 12, 6].into_iter().enumerate() {
+        for pod in 0..10 {
+            let sender = 100 * u32::try_from(tenant + 1).unwrap() + pod;
+            store.fill(sender, &format!("t{tenant}/f{pod}"), Call::Hanging);
+        }
+        assert_eq!((192 * MIB - store.machine.total_bytes()) / MIB, free_mib);
+    }
+    store.assert_open("f");
+}
+
+#[test]
+fn the_responses_of_other_namespaces_stop_no_call() {
+    let mut store = Store::new(256 * MIB);
+    store.send(HONEST, "f", 0, Call::Kept(MIB)).unwrap();
+    for tenant in 100..300 {
+        let bytes = (16 * MIB) >> ((tenant - 100) / 20);
+        store
+            .send(tenant, &format!("t{tenant}/f"), 0, Call::Kept(bytes))
+            .unwrap();
+    }
+
+    let id = store.send(HONEST, "f", 0, Call::Kept(MIB)).unwrap();
+    assert_eq!(
+        store.body_of(id),
+        Some(ResponseContent::Dropped(DropReason::Quota))
+    );
 }
 
 #[test]
@@ -460,24 +562,6 @@ fn a_large_call_evicts_more_keys_than_one_log_entry_may() {
     assert_eq!(store.machine.reply(0, large.clone()), Reply::Evicting);
     assert_eq!(store.propose(large), Reply::Done);
     assert_eq!(store.machine.of("f").totals.refused, 0);
-}
-
-#[test]
-fn a_large_response_evicts_more_read_results_than_one_log_entry_may() {
-    let mut store = Store::new(16 * MIB);
-    for _ in 0..20_000 {
-        let id = store.send(HONEST, "f", 0, Call::Kept(0)).unwrap();
-        store.machine.apply(0, Command::ResultRead(id));
-    }
-
-    let id = store.submit(HONEST, "f", 0, Call::Kept(0)).unwrap();
-    let finish = store.finish(id, 200, 2 * MIB);
-    assert_eq!(
-        store.machine.apply(0, finish.clone()),
-        (Reply::Evicting, vec![])
-    );
-    assert_eq!(store.propose(finish), Reply::Done);
-    assert!(store.has_whole_result(id));
 }
 
 #[test]
@@ -496,7 +580,7 @@ fn one_client_cannot_fill_the_store_through_many_functions() {
 #[test]
 fn the_copies_of_an_event_count_together_against_the_share_of_the_store() {
     let mut store = Store::new(256 * MIB);
-    store.send(ATTACKER, "f", 100 * MIB, Call::Hanging).unwrap();
+    store.send(ATTACKER, "f", 26 * MIB, Call::Hanging).unwrap();
 
     let mut event = |bytes| {
         let calls = (0..5).map(|number| NewCall {
@@ -518,7 +602,7 @@ fn the_copies_of_an_event_count_together_against_the_share_of_the_store() {
 fn the_backlog_of_another_function_does_not_close_a_flooded_one() {
     let mut store = Store::new(256 * MIB);
     store.fill(ATTACKER, "f", Call::Hanging);
-    store.send(3, "g", 70 * MIB, Call::Hanging).unwrap();
+    store.send(3, "g", 25 * MIB, Call::Hanging).unwrap();
     store.assert_open("f");
 }
 
@@ -533,7 +617,7 @@ fn functions_with_many_clients_leave_room_to_others() {
     }
 
     let held = ["f0", "f1"].map(|name| store.machine.of(name).held.total().bytes / MIB);
-    assert_eq!(held, [127, 88]);
+    assert_eq!(held, [127, 14]);
     store.assert_open("g");
 }
 
@@ -544,7 +628,7 @@ fn many_functions_and_clients_of_one_namespace_leave_room_to_another() {
         store.fill(pod, &format!("blog/f{pod}"), Call::Hanging);
     }
 
-    assert_eq!(store.machine.total_bytes() / MIB, 227);
+    assert_eq!(store.machine.total_bytes() / MIB, 143);
     for (sender, name) in [(200, "blog/new"), (BLOG, "f")] {
         let more = store.send(sender, name, KIB, Call::Hanging);
         assert_eq!(more, Err(Limit::NamespaceShare), "{name}");
@@ -558,7 +642,7 @@ fn accepted_calls_finish_after_another_namespace_has_shrunk_their_share() {
     let mut store = Store::new(256 * MIB);
     let id = store.submit(HONEST, "f", 0, Call::Kept(0)).unwrap();
     for name in ["g", "h"] {
-        store.send(HONEST, name, 70 * MIB, Call::Delayed).unwrap();
+        store.send(HONEST, name, 60 * MIB, Call::Delayed).unwrap();
     }
     for pod in 100..105 {
         store.fill(pod, &format!("blog/f{pod}"), Call::Hanging);
@@ -574,7 +658,7 @@ fn accepted_calls_finish_after_another_namespace_has_shrunk_their_share() {
 #[test]
 fn callbacks_to_another_namespace_are_charged_to_their_source() {
     let mut store = Store::new(256 * MIB);
-    store.machine.apply(0, budget("blog/f", u32::MAX));
+    store.configure("blog/f", u32::MAX);
     for pod in 100..400 {
         let enqueue = store.request(pod, "blog/f", 0);
         let id = enqueue.id;
@@ -592,10 +676,9 @@ fn callbacks_to_another_namespace_are_charged_to_their_source() {
 
 #[test]
 fn calls_wait_until_their_client_has_read_enough_results() {
-    // The responses of the first calls in flight are too large together.
-    for (calls, bytes) in [(200, MIB), (30, 15 * MIB)] {
+    for (calls, bytes) in [(200, MIB), (30, 5 * MIB)] {
         let mut store = Store::new(256 * MIB);
-        store.machine.apply(0, budget("f", 10));
+        store.configure("f", 10);
         let mut unread = Vec::new();
         for _ in 0..calls {
             let enqueue = store.request(HONEST, "f", 0);
@@ -624,55 +707,13 @@ fn calls_wait_until_their_client_has_read_enough_results() {
     }
 }
 
-/// Returns a store with 20 calls whose responses have an unknown size, so that four wait for room.
-fn store_with_calls_awaiting_room() -> (Store, RequestId) {
+#[test]
+fn a_success_is_final_although_its_response_has_no_room() {
     let mut store = Store::new(256 * MIB);
-    store.machine.apply(0, budget("f", 100));
-    let mut ids = Vec::new();
-    for _ in 0..20 {
-        let enqueue = store.request(HONEST, "f", 0);
-        let options = Box::new(store.options(enqueue.id, "f", Call::Kept(0)));
-        ids.push(enqueue.id);
-        store.machine.apply(0, Command::Submit { enqueue, options });
-    }
-
-    assert_eq!(store.machine.of("f").awaiting_room, 4);
-    (store, ids[0])
-}
-
-#[test]
-fn calls_that_await_room_start_as_soon_as_the_first_response_is_small() {
-    let (mut store, first) = store_with_calls_awaiting_room();
-    store.answer(first, 200, KIB);
-
-    assert_eq!(store.machine.of("f").running, 19);
-}
-
-#[test]
-fn a_call_does_not_await_the_room_that_deleted_calls_lacked() {
-    let (mut store, _) = store_with_calls_awaiting_room();
-    let purge = Command::Purge {
-        function: function("f"),
-        max: 4,
-    };
-    store.machine.apply(0, purge);
-
-    store.machine.apply(0, budget("f", 0));
-    let plain = store.request(HONEST, "f", 0);
-    store.machine.apply(0, Command::Enqueue(plain));
-    store.machine.apply(0, budget("f", 100));
-
-    assert_eq!(store.machine.of("f").running, 17);
-}
-
-#[test]
-fn a_call_without_retries_loses_a_response_that_has_no_room() {
-    let mut store = Store::new(256 * MIB);
-    store.machine.apply(0, budget("f", 10));
+    store.configure("f", 10);
     let mut ids = Vec::new();
     for _ in 0..10 {
-        let mut enqueue = store.request(HONEST, "f", 0);
-        enqueue.policy.retry_delays_ms.clear();
+        let enqueue = store.request(HONEST, "f", 0);
         let options = Box::new(store.options(enqueue.id, "f", Call::Kept(0)));
         ids.push(enqueue.id);
         store.machine.apply(0, Command::Submit { enqueue, options });
@@ -684,6 +725,7 @@ fn a_call_without_retries_loses_a_response_that_has_no_room() {
     assert!(store.has_whole_result(ids[0]));
     let dropped = ResponseContent::Dropped(DropReason::Quota);
     assert_eq!(store.body_of(ids[9]), Some(dropped));
+    assert_eq!(store.machine.of("f").totals.succeeded, 10);
 }
 
 #[test]
@@ -718,7 +760,7 @@ fn drop_oldest_evicts_nothing_from_a_function_that_receives_callbacks() {
     store.when_full = WhenFull::DropOldest;
 
     let mut ids = Vec::new();
-    store.machine.apply(0, budget("f", u32::MAX));
+    store.configure("f", u32::MAX);
     for _ in 0..10 {
         let enqueue = store.request(HONEST, "f", 0);
         let mut options = Box::new(store.options(enqueue.id, "f", Call::CalledBack(0)));
@@ -781,8 +823,9 @@ fn check_accounts(machine: &Machine) {
         total = total + held;
     }
 
-    assert_eq!(total, machine.queue.stored());
-    assert!(total.bytes <= machine.queue.limits().total_bytes);
+    assert_eq!((total.count, total.bytes), machine.queue.totals());
+    let held = machine.queue.ledger.store;
+    assert!(held.calls.bytes.max(held.responses.bytes) <= machine.queue.limits().room_bytes());
 }
 
 /// Lets all timers run, and checks that no row is left.

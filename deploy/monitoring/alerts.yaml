@@ -51,8 +51,30 @@ spec:
               A queued request for {{ $labels.namespace }}/{{ $labels.function }} has waited for
               {{ $value | humanizeDuration }}.
             runbook: >-
-              Check on the dashboard's Queues page that the queue is not paused and that the function starts; then
-              allow more replicas or a higher concurrency.
+              `slimfaas why {{ $labels.function }}` names the reason and its remedy, such as a paused queue or a limit;
+              see docs/guides/asynchronous.md#when-calls-wait.
+        - alert: SlimFaasRetriesPostponed
+          expr: max by (namespace, function) (slimfaas_function_queue_postponed_items) > 0
+          for: 2m
+          labels: {severity: warning}
+          annotations:
+            summary: >-
+              Queued requests for {{ $labels.namespace }}/{{ $labels.function }} keep failing, so their retries are
+              postponed.
+            runbook: >-
+              Read the function's log, and check the services that it needs. The requests become dead letters an hour
+              after their first failure; see docs/guides/asynchronous.md#when-a-function-fails.
+        - alert: SlimFaasResultsUnread
+          expr: max by (namespace, function) (slimfaas_function_queue_awaiting_room_items) > 0
+          for: 5m
+          labels: {severity: warning}
+          annotations:
+            summary: >-
+              Queued requests for {{ $labels.namespace }}/{{ $labels.function }} wait, because their client's unread
+              results fill its share.
+            runbook: >-
+              `slimfaas queue clients` names the client. Have it read its results, repair the receiver of its callbacks,
+              or set WhenFull to DropOldest; see docs/guides/asynchronous.md#when-calls-wait.
         - alert: SlimFaasDeadLetters
           # A new queue has no earlier sample, so its first dead letter also fires the alert.
           expr: |-

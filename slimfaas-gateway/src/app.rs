@@ -414,6 +414,10 @@ impl Foundation {
             identities: source.identities.clone(),
             identity_headers: config.identity_headers.clone(),
             callback_networks,
+            jobs: api
+                .jobs
+                .as_ref()
+                .map(|jobs| Box::new(jobs.definitions.clone()) as _),
             origin_policy: OriginPolicy::new(config),
             guarded_port,
             trusted_proxies: config.trusted_proxies.clone(),

@@ -42,6 +42,7 @@ mod loopback {
     mod outcomes;
     mod proxies;
     mod queue_rules;
+    mod reports;
     mod retries;
     mod scaling;
     mod sessions;
@@ -54,5 +55,6 @@ mod loopback {
     mod tenants;
     mod upgrades;
     mod visibility;
+    mod waits;
     mod why;
 }

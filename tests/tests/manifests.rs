@@ -1225,6 +1225,8 @@ fn the_default_alerts_are_exactly_these() -> Result<()> {
         "SlimFaasFunctionUnprotected",
         "SlimFaasPodsUnclassified",
         "SlimFaasQueueBehind",
+        "SlimFaasRetriesPostponed",
+        "SlimFaasResultsUnread",
         "SlimFaasDeadLetters",
         "SlimFaasDiskFull",
         "SlimFaasNoLeader",

@@ -47,28 +47,6 @@ spec:
             runbook: >-
               If slimfaas_rejections_total rises too, the gateway refuses requests, and its label says why; otherwise
               read the function's log.
-        - alert: SlimFaasRetriesPostponed
-          expr: max by (namespace, function) (slimfaas_function_queue_postponed_items) > 0
-          for: 2m
-          labels: {severity: warning}
-          annotations:
-            summary: >-
-              Queued requests for {{ $labels.namespace }}/{{ $labels.function }} keep failing, so their retries are
-              postponed.
-            runbook: >-
-              Read the function's log, and check the services that it needs. The requests become dead letters an hour
-              after their first failure; see docs/guides/asynchronous.md#when-a-function-fails.
-        - alert: SlimFaasResultsUnread
-          expr: max by (namespace, function) (slimfaas_function_queue_awaiting_room_items) > 0
-          for: 5m
-          labels: {severity: warning}
-          annotations:
-            summary: >-
-              Queued requests for {{ $labels.namespace }}/{{ $labels.function }} wait, because their client has no room for
-              further results.
-            runbook: >-
-              `slimfaas queue clients` shows who fills the queue. Its results must be read, its callbacks delivered, or its
-              data deleted. Otherwise shorten SlimFaas/ResultTtlSeconds, or enlarge the volume; see docs/operations/fair-shares.md.
         - alert: SlimFaasDeadLettersEvicted
           # `increase` would miss evictions before a new queue's first sample.
           expr: |-

@@ -3,6 +3,7 @@
 mod callbacks;
 mod callers;
 mod guide;
+mod headers;
 mod webhooks;
 
 use std::net::SocketAddr;

@@ -1,5 +1,7 @@
 //! Jobs of a local manifest: real processes, started over HTTP and by schedules.
 
+mod callbacks;
+
 use std::time::Duration;
 
 use anyhow::{Context, Result};

@@ -157,12 +157,15 @@ async fn drain_body(mut body: Incoming, bytes_max: usize) -> hyper::Result<Vec<u
     Ok(start)
 }
 
+/// Adds the options of a record that the gateway may store.
 fn with_key(headers: &HeaderMap, key: &str) -> HeaderMap {
     let key = HeaderValue::from_str(key).expect("a key has only letters, digits and hyphens");
 
     let mut headers = headers.clone();
     headers.insert("idempotency-key", key);
     headers.insert("slimfaas-idempotency-ttl", KEY_RETENTION_SECS.into());
+    // The connector reads no result, and unread ones would fill its share and stop its calls.
+    headers.insert("slimfaas-discard-result", HeaderValue::from_static("true"));
     headers
 }
 

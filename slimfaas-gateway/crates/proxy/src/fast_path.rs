@@ -40,6 +40,7 @@ use crate::forward::dispatch::{Forwarded, forward, server_timing};
 use crate::forward::waking_request::{self, describe_http};
 use crate::forward::web::affinity::Placement;
 use crate::forward::web::{self, no_wake, waiting_page};
+use crate::queued::AppliedOptions;
 use crate::queued::enqueue::{self, CallHead, LOGGED_BODY_BYTES_MAX};
 use crate::rejection::Rejection;
 use crate::response::body::Body;
@@ -186,12 +187,15 @@ fn qualifies_for_fast_path(
 ) -> bool {
     if request.is_async {
         // The permissions that are stored with a page's call depend on its origin.
-        return request.origin.is_none() && request.length <= LOGGED_BODY_BYTES_MAX as u64;
+        return request.origin.is_none()
+            && request.length <= LOGGED_BODY_BYTES_MAX as u64
+            && request.asks_only_for(AppliedOptions::of_queue(&function.spec));
     }
 
     function.spec.protocol == UpstreamProtocol::Http1
         && function.spec.sync_calls.retry_delays.is_empty()
         && request.length <= limits.body_bytes
+        && request.asks_only_for(AppliedOptions::default())
         && !needs_web_stages(request, function)
 }
 

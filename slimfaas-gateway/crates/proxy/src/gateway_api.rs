@@ -8,13 +8,16 @@ use bytes::Bytes;
 use futures::future::LocalBoxFuture;
 use http::uri::PathAndQuery;
 use http::{Response, request};
+use slimfaas_model::access::callback::CallbackUrl;
 use slimfaas_model::access::caller::Caller;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::net::client::Payer;
 use slimfaas_telemetry::trace::TraceContext;
 
 use crate::authorize::call::RequestSender;
+use crate::authorize::callback_url::CallbackPolicy;
 use crate::authorize::origin_policy::OriginPolicy;
+use crate::authorize::provenance::SourceKind;
 use crate::authorize::tenancy::Tenancy;
 use crate::budget::body::Purpose;
 use crate::client::request_body::{BodyLimits, Buffered, ClientBody, RequestBody};
@@ -22,6 +25,7 @@ use crate::client::shares::Destination;
 use crate::client::streams::Stream;
 use crate::context::connection::{Connection, RequestShare};
 use crate::context::trace::{self, Trace};
+use crate::queued::{RequestedCallback, enqueue, header_list};
 use crate::rejection::Rejection;
 use crate::response::body::Body;
 use crate::response::outcome::RequestOutcome;
@@ -178,6 +182,33 @@ impl ApiRequest<'_> {
     /// Returns the names of further headers that scope an idempotency key, in lower case.
     pub fn identity_headers(&self) -> &[String] {
         &self.connection.core.gateway.identity_headers
+    }
+
+    /// Authorizes the `url` to which a run of `job` is to report, by the rules of a call's callback.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the URL is not below one of `prefixes`, or names a receiver that the caller may not use.
+    pub async fn accept_callback(
+        &self,
+        job: &FunctionId,
+        prefixes: &[CallbackUrl],
+        url: &CallbackUrl,
+    ) -> Result<RequestedCallback, Rejection> {
+        let gateway = self.connection.gateway();
+        let caller = if enqueue::is_indirect(self.connection, self.head) {
+            Caller::Outside
+        } else {
+            self.caller().await
+        };
+
+        let policy = CallbackPolicy {
+            caller: &caller,
+            prefixes,
+            networks: &gateway.callback_networks,
+        };
+        let headers = header_list(&self.head.headers);
+        enqueue::accept_callback(gateway, (SourceKind::Job, job), &policy, url, &headers)
     }
 
     /// Reads the whole body, accounting its memory to the client and `workload`. Later calls return

@@ -22,6 +22,7 @@ use crate::context::stats;
 use crate::events::{Events, publish};
 use crate::forward::sync_call;
 use crate::gateway_api::{self, FunctionCors, GatewayApi};
+use crate::queued::applied::{self, AppliedOptions};
 use crate::queued::completion::{self, Reporter};
 use crate::queued::enqueue::{self, Intake};
 use crate::rejection::{ConnectionLimit, Rejection};
@@ -85,6 +86,11 @@ pub(crate) async fn serve_request(
     };
     let route = find_route(&connection, &mut head, function_host.as_deref(), &target);
     remove_api_token(api, &route, &mut head.headers);
+    // The callers of a Service address its pods, and must get the same answers while those sleep.
+    let requested_options = match connection.service {
+        Some(_) => Vec::new(),
+        None => applied::requested(&head.headers),
+    };
 
     // Charge the request to the connection budget. A large head is charged on top, even for a
     // rejected route, since it stays in memory until this function returns.
@@ -116,8 +122,11 @@ pub(crate) async fn serve_request(
             sync_call::serve(authorized, call, head, body, outcome, pending_events).await
         }
         Ok(AuthorizedRoute::Enqueue(authorized, call)) => {
+            let options = AppliedOptions::of_queue(&authorized.function().spec);
             let storing = enqueue::serve(intake, authorized, call.path_offset, head, body, outcome);
-            Box::pin(storing).await
+            let mut response = Box::pin(storing).await;
+            response.extensions_mut().insert(options);
+            response
         }
         Ok(AuthorizedRoute::Completion(authorized, reporter, report)) => {
             let destination = || Destination::Queue(authorized.function().id.clone());
@@ -143,6 +152,7 @@ pub(crate) async fn serve_request(
     };
 
     // Add the gateway's headers, to responses and rejections alike.
+    applied::report_ignored(requested_options, &mut response);
     if response.extensions().get::<FunctionCors>().is_none() {
         cors.annotate(response.headers_mut());
     }
@@ -250,6 +260,9 @@ async fn authorize<'a>(
         // The preflight request of an asynchronous call is never stored.
         Route::Function(call) | Route::Async(call) => {
             let authorized = authorize_call(connection, &call, head).await?;
+            if connection.service.is_none() {
+                applied::reject_deferral(&head.headers)?;
+            }
             Ok(AuthorizedRoute::Call(authorized, call))
         }
         Route::Completion(report) => {

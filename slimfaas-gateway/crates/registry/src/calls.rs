@@ -49,6 +49,8 @@ impl RequestGauge {
 pub struct CallCounters {
     /// Requests that hold a slot of this gateway.
     pub in_flight: RequestGauge,
+    /// The part of `in_flight` that awaits a completion report, and so has no connection.
+    pub accepted: RequestGauge,
     /// Requests in flight that do not count as activity, and so are not in `in_flight`.
     pub passive: RequestGauge,
     /// Requests that wait on this gateway for an endpoint or a slot.
@@ -149,7 +151,8 @@ impl CallCounters {
     /// Returns the number of requests that this gateway holds, in flight or waiting.
     #[inline]
     pub fn local_requests(&self) -> u32 {
-        self.in_flight.get() + self.waiting.get() + self.passive.get()
+        let open = self.in_flight.get().saturating_sub(self.accepted.get());
+        open + self.waiting.get() + self.passive.get()
     }
 
     /// Returns the time of the latest call on this gateway.

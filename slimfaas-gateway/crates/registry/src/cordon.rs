@@ -76,7 +76,7 @@ pub enum CordonChange {
 pub struct PodCalls {
     /// Requests that hold a slot.
     pub in_flight: u32,
-    /// The pod has answered a queued call with 202, and its completion report may be outstanding.
+    /// The pod has answered a queued call with 202, and its completion report is outstanding.
     pub awaits_report: bool,
 }
 

@@ -11,7 +11,7 @@ use slimfaas_model::scaling::autoscaler::Autoscaler;
 use slimfaas_model::scaling::workload::WorkloadState;
 use slimfaas_model::service::FunctionServices;
 use slimfaas_model::spec::{FunctionSpec, Pause};
-use slimfaas_platform::clock::{self, Tick};
+use slimfaas_platform::clock;
 
 use crate::cordon::{BusyPods, Cordon, PodCalls, Retirement};
 use crate::decision::RequestHold;
@@ -231,18 +231,15 @@ impl Entry {
     }
 
     /// Returns this gateway's unfinished calls on each pod.
-    pub(crate) fn busy_pods(&self, now: Tick) -> BusyPods {
+    pub(crate) fn busy_pods(&self) -> BusyPods {
         // Requests that would not keep the function awake do not delay a scale-down either.
         let has_calls = self.live.calls.in_flight.get() > 0;
-        // The log shows a call as running until its 202 is committed.
-        let queue = self.live.queue();
-        let may_await_reports = queue.accepted > 0 || queue.running > 0;
 
         let mut busy = BusyPods::default();
         for endpoint in self.endpoints.values().chain(&self.former_endpoints) {
             let calls = PodCalls {
                 in_flight: if has_calls { endpoint.in_flight() } else { 0 },
-                awaits_report: may_await_reports && endpoint.is_report_expected(now),
+                awaits_report: endpoint.accepted.get() > 0,
             };
             busy.add(&endpoint.pod, calls);
         }
@@ -295,10 +292,9 @@ impl Entry {
         let previous = std::mem::replace(&mut self.endpoints, by_pod);
 
         // Each slot holds a reference to its endpoint.
-        let now = Tick::of(clock::now());
         let pods = &self.report.pods;
         self.former_endpoints.retain(|endpoint| {
-            let is_used = Arc::strong_count(endpoint) > 1 || endpoint.is_report_expected(now);
+            let is_used = Arc::strong_count(endpoint) > 1;
             is_used && pods.iter().any(|pod| pod.name == endpoint.pod)
         });
 

@@ -369,7 +369,7 @@ impl Registry {
         }
 
         let entry = entries.functions.get(id);
-        entry.map_or_else(BusyPods::default, |entry| entry.busy_pods(Tick::of(now)))
+        entry.map_or_else(BusyPods::default, |entry| entry.busy_pods())
     }
 
     /// Ends the cordons whose lease has expired, and returns when to call this again. Call it after

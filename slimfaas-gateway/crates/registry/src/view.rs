@@ -572,8 +572,8 @@ pub struct Endpoint {
     retired: AtomicBool,
     /// The retirement exempts the sessions that are bound to the pod. It is ordered like `retired`.
     keeps_sessions: AtomicBool,
-    /// Tick until which the pod may be working on a call that it has answered with 202.
-    report_due: AtomicU64,
+    /// The part of `in_flight` that the pod has answered with 202, and has yet to report on.
+    pub accepted: RequestGauge,
     /// Tick until which other endpoints are preferred, after a failed connect.
     avoided_until: AtomicU64,
 }
@@ -599,7 +599,7 @@ impl Endpoint {
             deliveries: DeliveryLimiter::default(),
             retired: AtomicBool::new(false),
             keeps_sessions: AtomicBool::new(false),
-            report_due: AtomicU64::new(0),
+            accepted: RequestGauge::default(),
             avoided_until: AtomicU64::new(0),
         }
     }
@@ -682,16 +682,6 @@ impl Endpoint {
 
     pub(crate) fn uncordon(&self) {
         self.retired.store(false, Ordering::SeqCst);
-    }
-
-    /// Records that the pod has accepted a queued call, whose completion report is due at `tick`.
-    /// Call it before the slot is released.
-    pub fn expect_report(&self, tick: Tick) {
-        self.report_due.fetch_max(tick.0, Ordering::SeqCst);
-    }
-
-    pub(crate) fn is_report_expected(&self, now: Tick) -> bool {
-        self.report_due.load(Ordering::SeqCst) > now.0
     }
 
     /// Prefers other endpoints until `tick`.

@@ -4,6 +4,7 @@
 //! than none. Times are ages, since the reader may live in another time zone. They are rounded, so
 //! that a text changes at most every ten seconds.
 
+mod queue;
 mod summary;
 
 use std::time::Duration;
@@ -18,6 +19,7 @@ use slimfaas_model::spec::{FunctionSpec, Pause};
 pub use slimfaas_model::status::FunctionState;
 use slimfaas_model::time::duration::millis;
 
+pub use self::queue::QueueSummary;
 pub use self::summary::summarize;
 use crate::decide::{Decision, Reason, ReplicaConflict};
 use crate::demand::{DemandReason, DemandSummary};
@@ -148,23 +150,6 @@ pub struct LastCall<'a> {
     pub by: Option<&'a str>,
 }
 
-/// The state of a function's queue.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct QueueSummary {
-    /// Queued requests that keep the function awake.
-    pub pending: u64,
-    /// Number of dead letters.
-    pub dead: u64,
-    /// Delivery is paused.
-    pub paused: bool,
-    /// Requests whose retry waits for their client's retry budget.
-    pub postponed: u64,
-    /// Requests that wait because their client has no room for further results.
-    pub awaiting_room: u64,
-    /// Requests wait because the others await their completion reports.
-    pub awaits_reports: bool,
-}
-
 /// A problem that an operator has to solve.
 struct Alert {
     concern: Concern,
@@ -179,7 +164,8 @@ impl Alert {
 
 /// Determines the state of a function and explains it.
 pub fn explain(input: &ExplainInput<'_>) -> Explanation {
-    let (state, text) = input.normal_state();
+    let (state, mut text) = input.normal_state();
+    text += &input.queue.describe_waits();
     let since = input.unchanged_for.map(|age| input.unix_millis_ago(age));
     let until = input
         .sleeps_in()
@@ -273,21 +259,8 @@ impl ExplainInput<'_> {
 
     /// Describes a less urgent action that an operator has to take.
     fn minor_alert(&self) -> Option<Alert> {
-        if self.queue.awaiting_room > 0 {
-            let requests = counted(self.queue.awaiting_room, "request");
-            let text = format!(
-                "The queue has no room for the responses to {requests}. Run `slimfaas queue \
-                 clients` to see who fills it, and free that data or enlarge the volume."
-            );
-            return Some(Alert::new(Concern::QueueHeldBack, text));
-        }
-
-        if self.queue.postponed > 0 && !self.queue.paused {
-            let requests = counted(self.queue.postponed, "request");
-            let text = format!(
-                "Queued requests keep failing, so the retry budget postpones {requests} until \
-                 another one succeeds. Check the function's log."
-            );
+        if self.queue.is_held_back() {
+            let text = "Its queue is held back.".to_owned();
             return Some(Alert::new(Concern::QueueHeldBack, text));
         }
 
@@ -322,7 +295,7 @@ impl ExplainInput<'_> {
         if self.replicas_ready > 0 && frozen >= self.replicas_ready {
             (FunctionState::Asleep, self.frozen_text())
         } else if self.replicas_ready > 0 {
-            let text = self.awake() + self.and_queue_state() + self.and_draining();
+            let text = self.awake() + self.and_draining();
             (FunctionState::Awake, text)
         } else {
             (FunctionState::Asleep, self.asleep())
@@ -625,10 +598,6 @@ impl ExplainInput<'_> {
         }
 
         let begin = self.start_of_sleep();
-        if self.queue.paused && self.queue.pending > 0 {
-            let requests = counted(self.queue.pending, "request");
-            return format!("{begin} Its paused queue holds {requests}.");
-        }
         match &self.spec.group {
             Some(group) => format!("{begin} Wakes with its group {group}."),
             None => format!("{begin} Wakes on the next request."),
@@ -693,16 +662,6 @@ impl ExplainInput<'_> {
         Some(needed_for.max(by_call.unwrap_or_default()))
     }
 
-    /// Returns a suffix that explains why queued requests wait, or nothing.
-    fn and_queue_state(&self) -> &'static str {
-        if self.queue.awaits_reports {
-            " It has answered 202, so its queue waits for completion reports; if 202 means done, set \
-             AcceptedIsSuccess."
-        } else {
-            ""
-        }
-    }
-
     fn and_draining(&self) -> &'static str {
         if self.is_draining {
             " A scale-down waits for calls to end."
@@ -713,12 +672,7 @@ impl ExplainInput<'_> {
 
     /// Returns a suffix such as ` 4 requests wait.`, or nothing.
     fn and_waiting(&self) -> String {
-        let mut waiting = u64::from(self.waiting);
-        if !self.queue.paused {
-            waiting += self.queue.pending;
-        }
-
-        match waiting {
+        match u64::from(self.waiting) + self.queue.pending {
             0 => String::new(),
             1 => " 1 request waits.".to_owned(),
             waiting => format!(" {waiting} requests wait."),

@@ -45,8 +45,8 @@ const REREAD_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum wait for a majority. Longer than an election.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Maximum time for which a result waits until it is marked as read.
-const MARK_TIMEOUT: Duration = Duration::from_millis(500);
+/// Maximum wait for the log to record that a result was read. No client waits for that.
+const MARK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A result may be a function's page, which must not be cached, run in the gateway's origin, or
 /// pass on its secret URL.
@@ -126,11 +126,19 @@ pub(super) async fn handle(
         // An error becomes a response here, so that it gets the headers below too.
         (CallAction::Result, CallRecord::Ended(result)) => {
             let is_first_read = !result.is_read && request.head.method == Method::GET;
-            let response = stored_response(api, result).await;
-            if is_first_read && response.is_ok() {
-                mark_read(store, id).await;
+            let length = result.response.as_ref().map_or(0, |kept| kept.body.bytes());
+            match stored_response(api, result).await {
+                Ok(response) if is_first_read => {
+                    let store = store.clone();
+                    response.map(|body| body.after_last_byte(length, move || mark_read(&store, id)))
+                }
+                // The caller has learned all that there is.
+                Err(gone @ Rejection::NoResult(_)) if is_first_read => {
+                    mark_read(store, id);
+                    gone.into_response()
+                }
+                response => response.unwrap_or_else(Rejection::into_response),
             }
-            response.unwrap_or_else(Rejection::into_response)
         }
         // A 202 always means "not finished", since a function's own 202 is never stored as a
         // result.
@@ -345,11 +353,18 @@ async fn cancel(store: &Store, id: RequestId, secret: CallSecret) -> Result<Call
     }
 }
 
-/// Lets a result make room for its client's next ones. If that fails, it stays until it expires.
-async fn mark_read(store: &Store, id: RequestId) {
-    if let Err(error) = store.propose(Command::ResultRead(id), MARK_TIMEOUT).await {
-        tracing::debug!(%error, request = %id, "failed to mark a result as read");
-    }
+/// Lets a result make room for others. If that fails, it stays until it expires or is read again.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the task outlives its response; the store bounds its proposals"
+)]
+fn mark_read(store: &Store, id: RequestId) {
+    let store = store.clone();
+    tokio::spawn(async move {
+        if let Err(error) = store.propose(Command::ResultRead(id), MARK_TIMEOUT).await {
+            tracing::debug!(%error, request = %id, "failed to mark a result as read");
+        }
+    });
 }
 
 /// Returns the function's response.

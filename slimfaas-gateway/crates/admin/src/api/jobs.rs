@@ -29,7 +29,10 @@ use slimfaas_platform::clock;
 use slimfaas_proxy::body::Body;
 use slimfaas_proxy::budget::{Grant, Revocation};
 use slimfaas_proxy::headers::IDEMPOTENT_REPLAYED;
-use slimfaas_proxy::queued::{CallHeaders, KeyScope, ScopedKey};
+use slimfaas_proxy::queued::{
+    AppliedOptions, CallHeaders, KeyScope, RequestedCallback, ScopedKey, header_list,
+    reject_deferral,
+};
 use slimfaas_proxy::rejection::{Rejection, Untrusted};
 use slimfaas_proxy::router::allow;
 use slimfaas_proxy::visibility::is_inside;
@@ -49,6 +52,14 @@ use super::state::{Api, catch_up};
 
 /// Lists unknown fields of the body.
 const IGNORED: HeaderName = HeaderName::from_static("slimfaas-ignored-fields");
+
+/// The options of a new run or schedule.
+const OPTIONS: AppliedOptions = AppliedOptions {
+    key: true,
+    delay: false,
+    ordering: false,
+    callback: true,
+};
 
 /// The query parameter that selects a client, as the lists show it.
 const CLIENT: &str = "client";
@@ -235,10 +246,11 @@ impl SubmissionKind {
     }
 }
 
-/// The body and idempotency key of a new run or schedule.
+/// The body and the options of a new run or schedule.
 struct JobSubmission {
     body: Bytes,
     key: Option<IdempotencyKey>,
+    callback: Option<RequestedCallback>,
 }
 
 /// Serves one caller's request about one job, which need not exist.
@@ -332,52 +344,33 @@ impl<'a> JobHandler<'a> {
         }
     }
 
-    /// Reads the body, if the job exists and the caller is authorized.
+    /// Reads the options and the body, if the job exists and the caller is authorized.
     async fn read_submission(
         &self,
         request: &mut ApiRequest<'_>,
         kind: SubmissionKind,
     ) -> Result<JobSubmission, ApiFailure> {
-        let is_private = self.authorize()?.spec.visibility == Visibility::Private;
-        if is_private && !self.is_operator {
+        let spec = self.authorize()?.spec;
+        if spec.visibility == Visibility::Private && !self.is_operator {
             request.warn_if_forwarded(&self.caller, &self.job);
         }
 
-        let scoped_key = self.parse_idempotency_key(request, kind)?;
-        let bytes_max = self.jobs.limits.request_bytes;
-        let body = request.read_body(self.job.clone(), bytes_max).await?;
-
-        let key = scoped_key.map(|key| idempotency_key(&key, &QueuedBody::Inline(body.clone())));
-        Ok(JobSubmission { body, key })
-    }
-
-    /// Parses the idempotency key, and rejects the other options of asynchronous calls: ignoring a
-    /// delay would start the run early. Returns `None` without a key.
-    fn parse_idempotency_key(
-        &self,
-        request: &ApiRequest<'_>,
-        kind: SubmissionKind,
-    ) -> Result<Option<ScopedKey>, Rejection> {
         let head = request.head;
-        let headers: Vec<_> = head
-            .headers
-            .iter()
-            .map(|(name, value)| (name.as_str(), value.as_bytes()))
-            .collect();
-
-        let has_callbacks = false;
-        let options = CallHeaders::parse(
-            &headers,
-            has_callbacks,
-            &AsyncOptions::default(),
-            clock::utc,
-        )?;
-        if options.delay.is_some() || options.ordering.is_some() {
-            return Err(invalid(
-                "SlimFaas-Delay, SlimFaas-Not-Before and SlimFaas-Ordering-Key apply to \
-                 asynchronous calls only",
-            ));
-        }
+        reject_deferral(&head.headers)?;
+        let headers = header_list(&head.headers);
+        let options = CallHeaders::parse(&headers, OPTIONS, &AsyncOptions::default(), clock::utc)?;
+        let callback = match (&options.callback, kind) {
+            (None, _) => None,
+            (Some(url), SubmissionKind::Run) => {
+                let accepting = request.accept_callback(&self.job, &spec.callback_urls, url);
+                Some(accepting.await?)
+            }
+            (Some(_), SubmissionKind::Schedule) => {
+                return Err(
+                    invalid("X-Callback-Url applies to a run, but not to a schedule").into(),
+                );
+            }
+        };
 
         // A submission has no path below the job's name, so its target is only the query.
         let target = format!("?{}", head.uri.query().unwrap_or_default());
@@ -392,7 +385,16 @@ impl<'a> JobHandler<'a> {
             headers: &headers,
             identity_headers: request.identity_headers(),
         };
-        Ok(options.key.map(|key| ScopedKey::new(key, &scope)))
+        let scoped_key = options.key.map(|key| ScopedKey::new(key, &scope));
+
+        let bytes_max = self.jobs.limits.request_bytes;
+        let body = request.read_body(self.job.clone(), bytes_max).await?;
+        let key = scoped_key.map(|key| idempotency_key(&key, &QueuedBody::Inline(body.clone())));
+        Ok(JobSubmission {
+            body,
+            key,
+            callback,
+        })
     }
 
     async fn create_run(
@@ -408,7 +410,14 @@ impl<'a> JobHandler<'a> {
 
         let run = self
             .jobs
-            .run(&self.job, spec, self.submitter(), trace, submission.key)
+            .run(
+                &self.job,
+                spec,
+                self.submitter(),
+                trace,
+                submission.key,
+                submission.callback,
+            )
             .await
             .map_err(jobs_rejection)?;
 
@@ -459,6 +468,7 @@ impl<'a> JobHandler<'a> {
     ) -> Response<Body> {
         let id = stored.id.to_string();
         let mut response = json_with_status(status, &CreatedId { id });
+        response.extensions_mut().insert(OPTIONS);
 
         if stored.is_replayed {
             set_header(&mut response, IDEMPOTENT_REPLAYED, "true");

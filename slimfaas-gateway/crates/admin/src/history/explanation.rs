@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use slimfaas_model::function::{FunctionId, StoredPart};
 use slimfaas_model::scaling::group::DEFAULT_GRACE_PERIOD;
 use slimfaas_model::scaling::workload::RESTORE_NOTICE;
 use slimfaas_model::service::DirectConnections;
@@ -9,10 +10,12 @@ use slimfaas_model::status::FunctionState;
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_registry::start::StartPhase;
 use slimfaas_registry::view::Function;
-use slimfaas_scaler::explain::{self, ExplainInput, Explanation, LastCall, ScaleCause};
+use slimfaas_scaler::explain::{
+    self, ExplainInput, Explanation, LastCall, QueueSummary, ScaleCause,
+};
+use slimfaas_store::Store;
 
 use super::History;
-use super::record::summarize_queue;
 
 /// Maximum difference between the times that two gateways assign to one direct connection. Each
 /// dates it by the agent's report, and tells its peers.
@@ -74,7 +77,7 @@ impl History {
         let queue = self
             .store
             .as_ref()
-            .and_then(|store| store.queue(&function.id));
+            .map(|store| summarize_queue(store, &function.id));
 
         let mut input = ExplainInput {
             now: clock::unix_millis(),
@@ -90,7 +93,7 @@ impl History {
             direct,
             stop_blocker: function.services.stop_blocker.as_ref(),
             is_draining: function.live.is_draining(),
-            queue: queue.as_ref().map(summarize_queue).unwrap_or_default(),
+            queue: queue.unwrap_or_default(),
             // The record supplies the remaining facts.
             decision: None,
             unchanged_for: None,
@@ -126,6 +129,19 @@ impl History {
             input.replicas_ready = input.replicas_ready.max(function.replicas_routable());
         }
         wording(&input)
+    }
+}
+
+fn summarize_queue(store: &Store, function: &FunctionId) -> QueueSummary {
+    let queue = store.queue(function).unwrap_or_default();
+    let callbacks = store
+        .queue(&function.part(StoredPart::Callbacks))
+        .unwrap_or_default();
+    QueueSummary {
+        pending: if queue.paused { 0 } else { queue.active() },
+        dead: queue.dead,
+        waits: queue.waits(),
+        undelivered_callbacks: callbacks.pending() - callbacks.running + callbacks.dead,
     }
 }
 

@@ -15,7 +15,7 @@ use slimfaas_registry::pod::PodState;
 use slimfaas_registry::start::StartReceipt;
 use slimfaas_registry::view::Function;
 use slimfaas_scaler::decide::{Decision, Reason};
-use slimfaas_scaler::explain::{self, Concern, ExplainInput, Failure, QueueSummary, ScaleCause};
+use slimfaas_scaler::explain::{self, Concern, ExplainInput, Failure, ScaleCause};
 use slimfaas_store::state::queue::function::FunctionQueue;
 
 const ENTRIES_MAX: usize = 64;
@@ -135,7 +135,9 @@ pub(super) struct FunctionRecord {
 /// Last observed state of the queue.
 #[derive(Clone, Copy, Default)]
 struct QueueObservation {
-    summary: QueueSummary,
+    paused: bool,
+    postponed: u64,
+    dead: u64,
     /// Total number of requests that became dead letters.
     dead_letters_total: u64,
 }
@@ -373,8 +375,8 @@ impl FunctionRecord {
             );
         }
 
-        if current.summary.paused != before.summary.paused {
-            let text = if current.summary.paused {
+        if current.paused != before.paused {
+            let text = if current.paused {
                 "Queue paused"
             } else {
                 "Queue resumed"
@@ -382,7 +384,7 @@ impl FunctionRecord {
             self.add(now, HistoryKind::Queue, text, None);
         }
 
-        if current.summary.postponed > 0 && before.summary.postponed == 0 {
+        if current.postponed > 0 && before.postponed == 0 {
             let text = "Retries postponed, because queued requests keep failing";
             self.add_repeated(now, HistoryKind::Queue, text, 1);
         }
@@ -391,10 +393,6 @@ impl FunctionRecord {
     /// Makes the next reading of the queue a baseline, which records no event.
     pub(super) fn forget_queue(&mut self) {
         self.queue = None;
-    }
-
-    fn queue(&self) -> QueueSummary {
-        self.queue.map(|queue| queue.summary).unwrap_or_default()
     }
 
     /// Prepends the history saved by a previous process.
@@ -418,7 +416,7 @@ impl FunctionRecord {
         let is_stuck = self
             .observation()
             .is_some_and(ScalerObservation::may_be_stuck);
-        is_stuck || self.queue().dead > 0
+        is_stuck || self.queue.is_some_and(|queue| queue.dead > 0)
     }
 
     pub(super) fn is_reported(&self) -> bool {
@@ -653,7 +651,9 @@ impl FunctionRecord {
 impl QueueObservation {
     fn of(queue: &FunctionQueue) -> Self {
         Self {
-            summary: summarize_queue(queue),
+            paused: queue.paused,
+            postponed: queue.postponed,
+            dead: queue.dead,
             dead_letters_total: queue.totals.died,
         }
     }
@@ -789,17 +789,6 @@ impl ScalerObservation {
         }
 
         None
-    }
-}
-
-pub(super) fn summarize_queue(queue: &FunctionQueue) -> QueueSummary {
-    QueueSummary {
-        pending: queue.active(),
-        dead: queue.dead,
-        paused: queue.paused,
-        postponed: queue.postponed,
-        awaiting_room: queue.awaiting_room,
-        awaits_reports: queue.ready > 0 && queue.accepted > 0 && queue.running == 0,
     }
 }
 

@@ -10,13 +10,14 @@ use super::gateway::{self, schemas};
 use super::parts::{Dialect, METHODS, Object, reachable};
 
 /// The components of the request headers that steer a call.
-const OPTIONS: [&str; 6] = [
+const OPTIONS: [&str; 7] = [
     "SlimFaasIdempotencyKey",
     "SlimFaasIdempotencyTtl",
     "SlimFaasDelay",
     "SlimFaasNotBefore",
     "SlimFaasOrderingKey",
     "SlimFaasCallbackUrl",
+    "SlimFaasDiscardResult",
 ];
 
 /// Returns the path item that queues the operations of `item`.

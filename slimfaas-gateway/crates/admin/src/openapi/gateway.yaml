@@ -310,6 +310,7 @@ paths:
         - $ref: "#/components/parameters/SlimFaasNotBefore"
         - $ref: "#/components/parameters/SlimFaasOrderingKey"
         - $ref: "#/components/parameters/SlimFaasCallbackUrl"
+        - $ref: "#/components/parameters/SlimFaasDiscardResult"
       requestBody:
         required: true
         content:
@@ -834,6 +835,7 @@ paths:
         - $ref: "#/components/parameters/JobName"
         - $ref: "#/components/parameters/SlimFaasIdempotencyKey"
         - $ref: "#/components/parameters/SlimFaasIdempotencyTtl"
+        - $ref: "#/components/parameters/SlimFaasCallbackUrl"
       requestBody:
         required: true
         content:
@@ -1128,7 +1130,7 @@ components:
     SlimFaasCallbackUrl:
       name: X-Callback-Url
       in: header
-      description: Receives the response, if the function allows this URL.
+      description: Receives the outcome, if the function or job allows this URL.
       schema: {type: string}
     SlimFaasDelay:
       name: SlimFaas-Delay
@@ -1137,6 +1139,11 @@ components:
         Seconds before the first attempt. External callers get 403 unless SlimFaas/ExternalOptions
         allows the delay.
       schema: {type: number, minimum: 0, maximum: 2592000}
+    SlimFaasDiscardResult:
+      name: SlimFaas-Discard-Result
+      in: header
+      description: Keeps no result, for a caller that would never read it.
+      schema: {type: boolean}
     SlimFaasIdempotencyKey:
       name: Idempotency-Key
       in: header

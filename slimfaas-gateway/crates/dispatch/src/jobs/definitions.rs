@@ -4,10 +4,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use slimfaas_config::jobs::JobsConfiguration;
+use slimfaas_config::jobs::{CALLBACK_URLS, JobsConfiguration};
+use slimfaas_model::access::callback::CallbackUrl;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::job::DEFAULT_JOB;
 use slimfaas_orchestrator::jobs::{DiscoveredJobs, JobDefinition};
+use slimfaas_proxy::queued::{DeliveryDenied, JobRules};
 use slimfaas_registry::listing::Listing;
 use tokio::sync::watch;
 
@@ -98,6 +100,28 @@ impl Definitions {
     }
 }
 
+impl JobRules for Definitions {
+    fn authorize_callback(
+        &self,
+        job: &FunctionId,
+        receiver: &str,
+    ) -> Result<CallbackUrl, DeliveryDenied> {
+        let was_listed = self.listing().covers(&job.namespace);
+        let JobDefinition { spec, problems } = match self.find(job) {
+            Some(definition) => definition,
+            None if was_listed => return Err(DeliveryDenied::SourceRemoved),
+            None => return Err(DeliveryDenied::RulesUnknown),
+        };
+
+        let is_mistyped = problems.iter().any(|problem| problem.key == CALLBACK_URLS);
+        match CallbackUrl::parse(receiver) {
+            Some(url) if spec.callback_urls.iter().any(|prefix| url.is_below(prefix)) => Ok(url),
+            _ if is_mistyped || !was_listed => Err(DeliveryDenied::RulesUnknown),
+            _ => Err(DeliveryDenied::CallbackNotListed),
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use slimfaas_model::job::JobSpec;
@@ -161,5 +185,37 @@ mod tests {
             [Some(2), Some(4), Some(9), Some(3), Some(9), None]
         );
         assert_eq!(concurrency_of(&definitions, "none.other"), None);
+    }
+
+    #[test]
+    fn a_stored_callback_follows_the_current_definition_of_its_job() {
+        use DeliveryDenied::{CallbackNotListed, RulesUnknown, SourceRemoved};
+
+        for (listing, listed, expected) in [
+            (Listing::COMPLETE, Some("https://a.test/done"), None),
+            (
+                Listing::COMPLETE,
+                Some("https://b.test"),
+                Some(CallbackNotListed),
+            ),
+            (Listing::COMPLETE, Some("htps://a.test"), Some(RulesUnknown)),
+            (Listing::COMPLETE, None, Some(SourceRemoved)),
+            (Listing::Nothing, None, Some(RulesUnknown)),
+        ] {
+            let id = FunctionId::new("own", "report");
+            let mut jobs = BTreeMap::new();
+            if let Some(urls) = listed {
+                let mut spec = JobSpec::default();
+                let annotations = BTreeMap::from([(CALLBACK_URLS.to_owned(), urls.to_owned())]);
+                let problems = slimfaas_config::jobs::annotate("report", &mut spec, &annotations);
+                let spec = Arc::new(spec);
+                jobs.insert(id.clone(), JobDefinition { spec, problems });
+            }
+            let (_, discovered) = watch::channel(Arc::new(DiscoveredJobs { listing, jobs }));
+            let definitions = Definitions::new(JobsConfiguration::default(), discovered, "own");
+
+            let decision = definitions.authorize_callback(&id, "https://a.test/done/7");
+            assert_eq!(decision.err(), expected, "{listed:?}");
+        }
     }
 }

@@ -39,7 +39,7 @@ pub enum CallbackReceiver {
 /// The reason why a value of `X-Callback-Url` is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum CallbackDenied {
-    #[error("the URL is not below an entry of the function's SlimFaas/CallbackUrls")]
+    #[error("the URL is not below an entry of SlimFaas/CallbackUrls")]
     NotListed,
     #[error("there is no such function")]
     UnknownFunction,
@@ -58,7 +58,7 @@ impl From<CallbackDenied> for Rejection {
 /// The facts that decide which receivers a call may name.
 pub(crate) struct CallbackPolicy<'a> {
     pub(crate) caller: &'a Caller,
-    /// The called function's `SlimFaas/CallbackUrls`.
+    /// The `SlimFaas/CallbackUrls` of the called function or job.
     pub(crate) prefixes: &'a [CallbackUrl],
     pub(crate) networks: &'a CallbackNetworks,
 }

@@ -20,11 +20,11 @@ pub enum DeliveryDenied {
     /// The function takes no HTTP requests.
     #[error("the function is a TCP function now, and receives no HTTP requests")]
     Tcp,
-    /// The function that has produced the result does not allow this receiver.
-    #[error("the URL is no longer below an entry of the function's SlimFaas/CallbackUrls")]
+    /// The function or job that has produced the result does not allow this receiver.
+    #[error("the URL is no longer below an entry of SlimFaas/CallbackUrls")]
     CallbackNotListed,
-    /// The function that has produced the result does not exist.
-    #[error("the function whose result the callback carries was removed")]
+    /// The function or job that has produced the result does not exist.
+    #[error("the function or job whose result the callback carries was removed")]
     SourceRemoved,
     /// The gateway cannot tell what the function's owner allows, so the work must wait.
     #[error("the function's access rules are invalid, or are not listed yet")]
@@ -139,6 +139,20 @@ impl<'a> AuthorizedDelivery<'a> {
             DeliveryScope::External => true,
         }
     }
+}
+
+/// The current definitions of jobs, which the registry does not have.
+pub trait JobRules: Send + Sync {
+    /// Parses the receiver of a stored callback of `job`.
+    ///
+    /// # Errors
+    ///
+    /// Fails unless the job still lists that receiver.
+    fn authorize_callback(
+        &self,
+        job: &FunctionId,
+        receiver: &str,
+    ) -> Result<CallbackUrl, DeliveryDenied>;
 }
 
 /// Parses the receiver of a stored callback, and checks that `source`, the function that has

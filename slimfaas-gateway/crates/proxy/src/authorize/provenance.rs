@@ -16,17 +16,25 @@ pub(crate) struct Provenance {
     pub(crate) workload: Option<String>,
     /// The name of the event, if the request is one.
     pub(crate) event: Option<String>,
-    /// The call whose result the request carries to a function.
+    /// The origin of the request, if it is a result callback.
     pub(crate) callback: Option<CallbackSource>,
 }
 
-/// The facts with which a callback to a function is compared with `SlimFaas/CallbackUrls` again.
+/// The facts with which a callback is compared with `SlimFaas/CallbackUrls` again.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct CallbackSource {
-    /// The function whose result the callback carries.
-    pub(crate) function: FunctionId,
-    /// The start of the path that the caller has named, such as `/function/ship`.
+    pub(crate) kind: SourceKind,
+    /// The function or job whose result the callback carries.
+    pub(crate) id: FunctionId,
+    /// The start of the path that the caller has named, such as `/function/ship`; empty for a server.
     pub(crate) route: String,
+}
+
+/// The kind of a [`CallbackSource`]. A job and a function may have the same name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumString, strum::IntoStaticStr)]
+pub(crate) enum SourceKind {
+    Function,
+    Job,
 }
 
 impl Provenance {
@@ -50,11 +58,9 @@ impl Provenance {
         let fields = [
             ("workload", self.workload.as_deref()),
             ("event", self.event.as_deref()),
-            (
-                "namespace",
-                callback.map(|source| &*source.function.namespace),
-            ),
-            ("function", callback.map(|source| &*source.function.name)),
+            ("namespace", callback.map(|source| &*source.id.namespace)),
+            ("name", callback.map(|source| &*source.id.name)),
+            ("kind", callback.map(|source| source.kind.into())),
             ("route", callback.map(|source| source.route.as_str())),
         ];
 
@@ -73,23 +79,10 @@ impl Provenance {
     /// Parses the value of the entry. An empty one gives the default.
     pub(crate) fn decode(value: &[u8]) -> Self {
         let text = std::str::from_utf8(value).unwrap_or_default();
-
-        let source = (
-            field(text, "namespace"),
-            field(text, "function"),
-            field(text, "route"),
-        );
-        let callback = match source {
-            (Some(namespace), Some(name), Some(route)) => Some(CallbackSource {
-                function: FunctionId::new(&namespace, &name),
-                route,
-            }),
-            _ => None,
-        };
         Self {
             workload: field(text, "workload"),
             event: field(text, "event"),
-            callback,
+            callback: callback_source(text),
         }
     }
 
@@ -111,6 +104,14 @@ impl Provenance {
     }
 }
 
+fn callback_source(text: &str) -> Option<CallbackSource> {
+    Some(CallbackSource {
+        kind: field(text, "kind")?.parse().ok()?,
+        id: FunctionId::new(&field(text, "namespace")?, &field(text, "name")?),
+        route: field(text, "route")?,
+    })
+}
+
 fn field(text: &str, name: &str) -> Option<String> {
     let mut fields = text.split(' ').filter_map(|field| field.split_once('='));
     let (_, value) = fields.find(|(key, _)| *key == name)?;
@@ -127,7 +128,8 @@ mod tests {
             workload: Some("web".to_owned()),
             event: Some("paid workload=é%".to_owned()),
             callback: Some(CallbackSource {
-                function: FunctionId::new("shop", "orders"),
+                kind: SourceKind::Job,
+                id: FunctionId::new("shop", "orders"),
                 route: "/function/ship".to_owned(),
             }),
         };

@@ -16,6 +16,7 @@ use tokio::sync::Semaphore;
 
 use super::proxy_warnings::ProxyWarnings;
 use super::stats::TrafficStats;
+use crate::authorize::delivery::JobRules;
 use crate::authorize::origin_policy::OriginPolicy;
 use crate::authorize::port_guard::PortGuard;
 use crate::authorize::tenancy::Tenancy;
@@ -46,6 +47,8 @@ pub struct Gateway {
     pub wake: Arc<dyn slimfaas_registry::wake::Wake>,
     /// Addresses that result callbacks may connect to.
     pub callback_networks: CallbackNetworks,
+    /// Authorizes the callbacks of runs; `None` if this gateway runs no jobs.
+    pub jobs: Option<Box<dyn JobRules>>,
     /// Names of further headers that scope an idempotency key, in lower case.
     pub identity_headers: Vec<String>,
     /// Memory for bodies that are buffered before they are forwarded or stored.

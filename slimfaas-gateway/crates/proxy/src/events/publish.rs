@@ -30,7 +30,7 @@ use crate::client::request_body::ClientBody;
 use crate::client::shares::Destination;
 use crate::context::connection::{Connection, IDENTIFY_INTERVAL, IDENTIFY_TIMEOUT};
 use crate::context::trace::{self, Trace};
-use crate::queued::{Intake, has_delay};
+use crate::queued::{AppliedOptions, Intake, reject_deferral};
 use crate::rejection::Rejection;
 use crate::response::body::Body;
 use crate::response::outcome::RequestOutcome;
@@ -38,9 +38,6 @@ use crate::route::router::EventCall;
 use crate::upstream::offer::ForwardFailure;
 use crate::upstream::outbound;
 use crate::wire::headers;
-
-const DELAY_WITHOUT_STORE: &str = "SlimFaas-Delay and SlimFaas-Not-Before apply only to stored \
-    subscriptions, and this event has none: subscribe to it as Stored:EVENT";
 
 /// Publishes an event, and answers once its deliveries have ended or the publisher's wait is over.
 pub(crate) async fn serve(
@@ -249,8 +246,8 @@ async fn publish(
         &address,
         &call.path,
     )?;
-    if subscribers.stored.is_empty() && has_delay(&head.headers) {
-        return Err(Rejection::Invalid(DELAY_WITHOUT_STORE.to_owned()));
+    if subscribers.stored.is_empty() {
+        reject_deferral(&head.headers)?;
     }
 
     let memory = events.reserve(&head, &received.payload, subscribers.deliveries())?;
@@ -294,10 +291,16 @@ async fn publish(
         is_replayed: false,
         durability: Durability::of(&subscribers),
     };
+    // An option counts as applied only if it holds for every subscriber.
+    let mut applied = AppliedOptions::default();
     if !subscribers.stored.is_empty() {
         let stored = &subscribers.stored;
-        let receipt = stored::store(connection, intake, origin, &event, stored).await?;
+        let (receipt, for_stored) =
+            stored::store(connection, intake, origin, &event, stored).await?;
         progress.record_stored(stored, &receipt, event.began.elapsed());
+        if subscribers.deliveries() == 0 {
+            applied = for_stored;
+        }
     }
     events.stats.published(&event.label);
 
@@ -307,7 +310,10 @@ async fn publish(
     // Each stored call has an id of its own, so the span has no message id.
     trace::end_send(trace, None);
 
-    Ok(report::respond(gateway, &name, &publisher, preferences, progress, reports).await)
+    let mut response =
+        report::respond(gateway, &name, &publisher, preferences, progress, reports).await;
+    response.extensions_mut().insert(applied);
+    Ok(response)
 }
 
 /// Rewrites the publisher's head for subscribers, which are not offered a protocol upgrade.

@@ -15,7 +15,9 @@ use crate::authorize::call::AuthorizedCall;
 use crate::budget::body::Purpose;
 use crate::context::connection::Connection;
 use crate::queued::enqueue::{self, CallHead};
-use crate::queued::{AcceptedEvent, CallHeaders, Content, EventReceipt, Intake};
+use crate::queued::{
+    AcceptedEvent, AppliedOptions, CallHeaders, Content, EventReceipt, Intake, header_list,
+};
 use crate::rejection::{OptionDenied, Rejection};
 use crate::wire::headers::is_forwarded;
 
@@ -37,24 +39,20 @@ impl EventOrigin {
     }
 }
 
-/// Stores the event for all `subscribers`, or for none.
+/// Stores the event for all `subscribers`, or for none. Returns the options that hold for all.
 pub(super) async fn store(
     connection: &Connection,
     intake: Option<&dyn Intake>,
     origin: EventOrigin,
     event: &PublishedEvent,
     subscribers: &[AuthorizedCall],
-) -> Result<EventReceipt, Rejection> {
+) -> Result<(EventReceipt, AppliedOptions), Rejection> {
     let intake = intake.ok_or(Rejection::QueueUnavailable)?;
 
     // Each attempt sets the endpoint's host.
     let head = &event.head;
-    let headers: Vec<_> = head
-        .headers
-        .iter()
-        .filter(|(name, _)| **name != header::HOST)
-        .map(|(name, value)| (name.as_str(), value.as_bytes()))
-        .collect();
+    let mut headers = header_list(&head.headers);
+    headers.retain(|(name, _)| *name != header::HOST);
     // The key belongs to the publisher. A subscriber that chose its header or its scope could make
     // keys collide, and so have the event rejected for all others.
     let settings = AsyncOptions::default();
@@ -70,8 +68,8 @@ pub(super) async fn store(
         is_indirect: origin.is_indirect,
         is_forwarded: origin.is_forwarded,
     };
-    let has_callbacks = false;
-    let requested = CallHeaders::parse(&headers, has_callbacks, &settings, clock::utc)?;
+    let mut applied = AppliedOptions::STORED_EVENT;
+    let requested = CallHeaders::parse(&headers, applied, &settings, clock::utc)?;
     let is_allowed_by_one = subscribers.iter().any(|subscriber| {
         enqueue::authorize_deferral(subscriber.function(), &call, &requested).is_ok()
     });
@@ -90,6 +88,7 @@ pub(super) async fn store(
         );
         if denies_ordering && is_allowed_by_one {
             options.ordering = None;
+            applied.ordering = false;
             decision = enqueue::authorize_deferral(function, &call, &options);
         }
 
@@ -122,7 +121,7 @@ pub(super) async fn store(
             body,
             buffer,
         };
-        intake.store_event(accepted).await
+        Ok((intake.store_event(accepted).await?, applied))
     };
 
     storing.await.map_err(|rejection| match rejection {

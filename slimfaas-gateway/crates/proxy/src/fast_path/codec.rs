@@ -13,6 +13,7 @@ use httparse::{Header, ParserConfig, Status};
 use slimfaas_model::access::path::{self, RequestPath};
 use slimfaas_model::net::host::{Host, HostRules};
 
+use crate::queued::AppliedOptions;
 use crate::route::router::{self, ASYNC_PREFIX, FUNCTION_PREFIX, FunctionCall};
 use crate::upstream::message::{
     self, BodyFraming, Malformed, ResponseHead, header_map, parse_length, write_header,
@@ -57,6 +58,8 @@ pub struct FastPathRequest {
     pub closes: bool,
     /// The result of [`is_forwarded`](crate::headers::is_forwarded) for the client's headers.
     pub is_forwarded: bool,
+    /// The request has a header that not every route applies.
+    has_options: bool,
     /// Length of the body in bytes, from `Content-Length`.
     pub length: u64,
 }
@@ -109,6 +112,7 @@ impl FastPathRequest {
             origin: scan.origin,
             closes: scan.closes,
             is_forwarded: scan.is_forwarded,
+            has_options: scan.has_options,
 
             // The route. A function with its own host name always receives the client's `Host`.
             is_async: route.is_async,
@@ -206,6 +210,14 @@ impl FastPathRequest {
         self.headers()
             .find(|(name, _)| *name == header_name)
             .map(|(_, value)| value)
+    }
+
+    /// Returns whether the request has no option beyond those that are `applied`.
+    pub(crate) fn asks_only_for(&self, applied: AppliedOptions) -> bool {
+        !self.has_options
+            || !self
+                .headers()
+                .any(|(name, _)| applied.ignores(name.as_bytes()))
     }
 
     /// Replaces a header for the function, and removes the `superseded` ones. This copies the head,
@@ -379,6 +391,7 @@ struct RequestScan<'b> {
     origin: Option<HeaderValue>,
     closes: bool,
     is_forwarded: bool,
+    has_options: bool,
     has_forwarded_for: bool,
     has_forwarded_host: bool,
     has_forwarded_proto: bool,
@@ -454,7 +467,10 @@ impl<'b> RequestScan<'b> {
             b"expect" | b"x-forwarded-prefix" => return None,
             b"authorization" if is_api_token(value) => return None,
             name if is_hop_by_hop(name) || is_reserved(name) => return None,
-            _ => HeaderAction::Keep,
+            name => {
+                self.has_options |= AppliedOptions::default().ignores(name);
+                HeaderAction::Keep
+            }
         };
         Some(action)
     }

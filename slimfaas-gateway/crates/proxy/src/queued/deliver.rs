@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{StatusCode, request};
 use http_body_util::Full;
+use slimfaas_model::access::callback::CallbackUrl;
 use slimfaas_model::access::caller::Caller;
 use slimfaas_model::access::path::RequestPath;
 use slimfaas_model::function::{FunctionId, StoredPart};
@@ -22,7 +23,7 @@ use crate::authorize::callback_url::{CallbackDenied, may_connect};
 use crate::authorize::delivery::{
     AuthorizedDelivery, DeliveryDenied, Originator, authorize_callback,
 };
-use crate::authorize::provenance::Provenance;
+use crate::authorize::provenance::{CallbackSource, Provenance, SourceKind};
 use crate::client::request_body::{FileBody, RequestBody};
 use crate::context::gateway::{Core, Gateway};
 use crate::context::trace::{self, AttemptTrace};
@@ -35,11 +36,15 @@ use crate::route::router::FUNCTION_PREFIX;
 use crate::upstream::offer::ForwardFailure;
 use crate::upstream::outbound::Outbound;
 use crate::upstream::response::ResponseSink;
-use crate::upstream::slot::SlotUse;
+use crate::upstream::slot::{Slot, SlotUse};
 
 /// The longest wait for a slot of the function. The log considers an attempt lost if it takes much
 /// longer than this and its timeout.
 const SLOT_WAIT_MAX: Duration = Duration::from_secs(120);
+
+/// Most slots of one pod that are kept after a 202. Each takes memory, and a function chooses its own
+/// concurrency.
+const ACCEPTED_PER_POD_MAX: u32 = 256;
 
 /// One attempt to deliver a queued request.
 pub struct Delivery {
@@ -58,6 +63,8 @@ pub struct Delivery {
     pub timeout: Duration,
     /// Receives the response while it arrives, if the call has a result or a callback.
     pub response: Option<ResponseSink>,
+    /// Receives the pod's slot after a 202, unless that status ends the call.
+    pub accepted: Option<oneshot::Sender<Slot>>,
     /// Receives the outcome. It is dropped unused if the core stops, or aborts the attempt at the
     /// drain deadline.
     pub report: oneshot::Sender<Delivered>,
@@ -139,18 +146,18 @@ async fn deliver(core: Rc<Core>, mut delivery: Delivery, mut drain: drain::Watch
     let mut trace = trace::begin_delivery(gateway, function, &mut delivery.head.headers);
 
     let attempt = async {
-        // A function's result callbacks have a queue of their own. They go to a URL instead of a
+        // Result callbacks to servers have a queue of their own. They go to a URL instead of a
         // replica, so they need no slot.
         if function.is_part(StoredPart::Callbacks) {
-            // Boxed to keep the future of other deliveries small.
-            Box::pin(send_callback(
+            let sending = send_callback(
                 gateway,
-                &function.owner(),
+                provenance.callback,
                 delivery.head,
                 delivery.body,
                 timeout,
-            ))
-            .await
+            );
+            // Boxed to keep the future of other deliveries small.
+            Box::pin(sending).await
         } else {
             let sink = delivery
                 .response
@@ -162,6 +169,7 @@ async fn deliver(core: Rc<Core>, mut delivery: Delivery, mut drain: drain::Watch
                 provenance,
                 timeout,
                 sink,
+                accepted: delivery.accepted,
             };
             call.send(&core, &mut trace).await
         }
@@ -180,17 +188,36 @@ async fn deliver(core: Rc<Core>, mut delivery: Delivery, mut drain: drain::Watch
     let _ = delivery.report.send(outcome);
 }
 
+/// Checks that the function or job whose end a callback reports still allows its `target`.
+fn authorize_receiver(
+    gateway: &Gateway,
+    source: &CallbackSource,
+    target: &str,
+) -> Result<CallbackUrl, DeliveryDenied> {
+    let receiver = format!("{}{target}", source.route);
+    match source.kind {
+        SourceKind::Function => authorize_callback(&gateway.registry.view(), &source.id, &receiver),
+        SourceKind::Job => {
+            let jobs = gateway.jobs.as_ref().ok_or(DeliveryDenied::RulesUnknown)?;
+            jobs.authorize_callback(&source.id, &receiver)
+        }
+    }
+}
+
 async fn send_callback(
     gateway: &Gateway,
-    source: &FunctionId,
+    source: Option<CallbackSource>,
     head: request::Parts,
     body: Content,
     timeout: Duration,
 ) -> Delivered {
-    // A redeployment removes the function for a while, and gateways have different networks during
+    let Some(source) = source else {
+        return Delivered::Denied(DeliveryDenied::CallbackNotListed);
+    };
+
+    // A redeployment removes the source for a while, and gateways have different networks during
     // a rollout. In both cases the callback keeps its retries.
-    let authorized = authorize_callback(&gateway.registry.view(), source, &head.uri.to_string());
-    let url = match authorized {
+    let url = match authorize_receiver(gateway, &source, &head.uri.to_string()) {
         Ok(url) => url,
         Err(reason @ DeliveryDenied::SourceRemoved) => {
             return Delivered::Failed(reason.to_string());
@@ -247,6 +274,7 @@ struct QueuedAttempt<'a> {
     provenance: Provenance,
     timeout: Duration,
     sink: Option<ResultSink>,
+    accepted: Option<oneshot::Sender<Slot>>,
 }
 
 impl QueuedAttempt<'_> {
@@ -254,12 +282,10 @@ impl QueuedAttempt<'_> {
     /// ready replica or a slot, the request is reported as unsent and stays in its queue.
     async fn send(mut self, core: &Core, trace: &mut AttemptTrace) -> Delivered {
         let gateway = &*core.gateway;
-        if let Some(source) = &self.provenance.callback {
-            let receiver = format!("{}{}", source.route, self.outbound.head.uri.path());
-            let view = gateway.registry.view();
-            if let Err(reason) = authorize_callback(&view, &source.function, &receiver) {
-                return Delivered::Denied(reason);
-            }
+        if let Some(source) = &self.provenance.callback
+            && let Err(reason) = authorize_receiver(gateway, source, self.outbound.head.uri.path())
+        {
+            return Delivered::Denied(reason);
         }
 
         let slot_deadline = clock::now() + gateway.limits.slot_timeout.min(SLOT_WAIT_MAX);
@@ -278,7 +304,7 @@ impl QueuedAttempt<'_> {
             let acquired = placement
                 .acquire(gateway, &function, now, failed_connects, slot_timeout)
                 .await;
-            let Ok(Some(slot)) = acquired else {
+            let Ok(Some(mut slot)) = acquired else {
                 // No slot became free in time, or no endpoint is left.
                 return Delivered::Unsent;
             };
@@ -289,11 +315,12 @@ impl QueuedAttempt<'_> {
             let outcome = self.send_to(core, placement.endpoint(&slot)).await;
             if let Delivered::Response(response) = &outcome
                 && response.status == StatusCode::ACCEPTED.as_u16()
-                && !function.spec.async_options.accepted_is_success
+                && slot.endpoint.accepted.get() < ACCEPTED_PER_POD_MAX
+                && let Some(worker) = self.accepted.take()
             {
-                // The replica may go on working, so a scale-down must not remove it.
-                let report_due = Tick::of(clock::now()) + self.timeout;
-                slot.endpoint.expect_report(report_due);
+                slot.await_report();
+                // If the report has overtaken the 202, sending fails and releases the slot.
+                let _ = worker.send(slot);
             }
 
             // Another endpoint is tried only if this one has received nothing.

@@ -9,6 +9,7 @@ use futures::future::BoxFuture;
 use http::uri::PathAndQuery;
 use http::{HeaderValue, Response, StatusCode, header, request};
 use hyper::body::Body as _;
+use slimfaas_model::access::callback::CallbackUrl;
 use slimfaas_model::access::caller::Caller;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
@@ -20,14 +21,15 @@ use slimfaas_platform::clock;
 use slimfaas_registry::view::Function;
 use slimfaas_telemetry::propagation::{self, is_context_header};
 
+use super::applied::AppliedOptions;
 use super::completion::Reporter;
 use super::deliver::Content;
 use super::options::{
-    CallHeaders, Delay, Header, KeyScope, OrderingScope, ScopedKey, ordering_digest,
+    CallHeaders, Delay, Header, KeyScope, OrderingScope, ScopedKey, header_list, ordering_digest,
 };
 use crate::authorize::call::AuthorizedCall;
 use crate::authorize::callback_url::{CallbackPolicy, CallbackReceiver};
-use crate::authorize::provenance::{CallbackSource, Provenance};
+use crate::authorize::provenance::{CallbackSource, Provenance, SourceKind};
 use crate::authorize::visibility;
 use crate::budget::body::{Buffer, Purpose};
 use crate::client::request_body::{BodyLimits, Buffered, ClientBody, RequestBody};
@@ -75,7 +77,15 @@ pub struct RequestedOptions {
     /// Digest of the ordering key.
     pub ordering: Option<[u8; 16]>,
     /// Receiver of the result.
-    pub callback: Option<CallbackReceiver>,
+    pub callback: Option<RequestedCallback>,
+    /// The caller will not fetch the result.
+    pub discards_result: bool,
+}
+
+/// The authorized callback of a call or a run.
+pub struct RequestedCallback {
+    /// The function or server that gets it.
+    pub receiver: CallbackReceiver,
     /// The headers that the callback gets: trace context, baggage and provenance.
     pub context: Vec<(String, Bytes)>,
 }
@@ -212,11 +222,7 @@ pub(crate) async fn serve(
 
     rewrite_for_queue(&mut head, path_offset, &function.id, &mut outcome);
 
-    let headers: Vec<_> = head
-        .headers
-        .iter()
-        .map(|(name, value)| (name.as_str(), value.as_bytes()))
-        .collect();
+    let headers = header_list(&head.headers);
     let call = CallHead {
         method: head.method.as_str(),
         target: head.uri.path_and_query().map_or("/", PathAndQuery::as_str),
@@ -285,13 +291,9 @@ pub(crate) fn prepare<'a>(
 
     let limits = check_body_size(outcome.connection.gateway(), intake, call)?;
 
-    let has_callbacks = !function.spec.durable.callback_urls.is_empty();
-    let option_headers = CallHeaders::parse(
-        call.headers,
-        has_callbacks,
-        &function.spec.async_options,
-        clock::utc,
-    )?;
+    let applied = AppliedOptions::of_queue(&function.spec);
+    let settings = &function.spec.async_options;
+    let option_headers = CallHeaders::parse(call.headers, applied, settings, clock::utc)?;
     let ordering_scope = authorize_deferral(&function, call, &option_headers)?;
 
     // The function starts while the call is being stored, unless the call is delayed.
@@ -443,6 +445,7 @@ fn authorize_options(
 
     let mut options = Box::<RequestedOptions>::default();
     options.delay = option_headers.delay;
+    options.discards_result = option_headers.discards_result;
 
     // `authorize_deferral` returns a scope for every call that has an ordering key.
     if let (Some(key), Some(scope)) = (option_headers.ordering, ordering_scope) {
@@ -472,41 +475,55 @@ fn authorize_options(
             prefixes: &function.spec.durable.callback_urls,
             networks: &gateway.callback_networks,
         };
-        let view = gateway.registry.view();
-        let receiver = policy.authorize(&url, |name| {
-            let is_by_host = false;
-            route::find_function(&view, name, is_by_host)
-                .filter(|receiver| gateway.tenancy.allows_callback(function, receiver))
-                .cloned()
-        })?;
-        options.context = context_headers(call.headers);
-        options
-            .context
-            .extend(callback_provenance(function, caller, &receiver));
-        options.callback = Some(receiver);
+        let source = (SourceKind::Function, &function.id);
+        options.callback = Some(accept_callback(
+            gateway,
+            source,
+            &policy,
+            &url,
+            call.headers,
+        )?);
     }
     Ok(options)
 }
 
-/// Returns the header with which a callback to a function is authorized at its delivery. A callback
-/// to a server needs none: its queue names the `source`, and its target is the whole URL.
-fn callback_provenance(
-    source: &Function,
-    caller: &Caller,
-    receiver: &CallbackReceiver,
-) -> Option<(String, Bytes)> {
-    let CallbackReceiver::Function { route, .. } = receiver else {
-        return None;
+/// Authorizes the `url` to which a function or job is to report, and records the facts with which
+/// each attempt is authorized again.
+pub(crate) fn accept_callback(
+    gateway: &Gateway,
+    (kind, source): (SourceKind, &FunctionId),
+    policy: &CallbackPolicy<'_>,
+    url: &CallbackUrl,
+    headers: &[Header<'_>],
+) -> Result<RequestedCallback, Rejection> {
+    let view = gateway.registry.view();
+    let receiver = policy.authorize(url, |name| {
+        let is_by_host = false;
+        let receiver = route::find_function(&view, name, is_by_host)?;
+
+        // A callback has no connection on which NetworkPolicies could be evaluated.
+        let is_foreign = receiver.id.namespace != source.namespace;
+        if is_foreign && gateway.tenancy.applies_policies(receiver) {
+            return None;
+        }
+        Some(Arc::clone(receiver))
+    })?;
+
+    let route = match &receiver {
+        CallbackReceiver::Function { route, .. } => route.clone(),
+        CallbackReceiver::Server(_) => String::new(),
+    };
+    let id = source.clone();
+    let provenance = Provenance {
+        callback: Some(CallbackSource { kind, id, route }),
+        ..Provenance::of(policy.caller)
     };
 
-    let provenance = Provenance {
-        callback: Some(CallbackSource {
-            function: source.id.clone(),
-            route: route.clone(),
-        }),
-        ..Provenance::of(caller)
-    };
-    Some((PROVENANCE.to_owned(), provenance.encode()?.into()))
+    let mut context = context_headers(headers);
+    if let Some(value) = provenance.encode() {
+        context.push((PROVENANCE.to_owned(), value.into()));
+    }
+    Ok(RequestedCallback { receiver, context })
 }
 
 /// Returns the headers of the trace context. A header that exceeds the limit is left out.

@@ -11,6 +11,7 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::net::host::Host;
 use slimfaas_model::spec::{AsyncOptions, CALL_DELAY_MAX, ExternalOptions, IdempotencyScope};
 
+use super::applied::AppliedOptions;
 use super::proof;
 use crate::rejection::{OptionDenied, Rejection};
 
@@ -22,20 +23,7 @@ const KEY_RETENTION: Duration = DAY;
 /// Maximum length of an idempotency key or an ordering key, in bytes.
 const KEY_BYTES_MAX: usize = 255;
 
-/// The headers of [`CallHeaders`], as they are written in messages.
-const NAMES: [&str; 6] = [
-    IDEMPOTENCY_KEY,
-    IDEMPOTENCY_TTL,
-    DELAY,
-    NOT_BEFORE,
-    "SlimFaas-Ordering-Key",
-    CALLBACK_URL,
-];
 const IDEMPOTENCY_KEY: &str = "Idempotency-Key";
-const IDEMPOTENCY_TTL: &str = "SlimFaas-Idempotency-Ttl";
-const DELAY: &str = "SlimFaas-Delay";
-const NOT_BEFORE: &str = "SlimFaas-Not-Before";
-const CALLBACK_URL: &str = "X-Callback-Url";
 
 /// The valid values of the headers, as they are described in messages.
 const EXPECTED_KEY: &str = "1 to 255 printable ASCII characters";
@@ -46,6 +34,14 @@ const EXPECTED_URL: &str = "an http or https URL without user and fragment, or a
 
 /// A header with its name in lower case.
 pub type Header<'a> = (&'a str, &'a [u8]);
+
+/// Lists all headers of a request.
+pub fn header_list(headers: &http::HeaderMap) -> Vec<Header<'_>> {
+    headers
+        .iter()
+        .map(|(name, value)| (name.as_str(), value.as_bytes()))
+        .collect()
+}
 
 /// The valid options in the headers of a request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -58,6 +54,8 @@ pub struct CallHeaders<'a> {
     pub ordering: Option<&'a str>,
     /// The target of the result.
     pub callback: Option<CallbackUrl>,
+    /// The caller will not fetch the result.
+    pub discards_result: bool,
 }
 
 /// The earliest start of a call.
@@ -70,39 +68,40 @@ pub enum Delay {
 }
 
 impl<'a> CallHeaders<'a> {
-    /// Parses the options. `X-Callback-Url` is ignored unless the function `has_callbacks`. Its
-    /// `settings` decide which header has the idempotency key, if any.
+    /// Parses the options that are `applied`. The `settings` decide which header has the idempotency
+    /// key.
     ///
     /// # Errors
     ///
     /// Returns a rejection that names the first header that is malformed, repeated or out of range.
     pub fn parse(
         headers: &[Header<'a>],
-        has_callbacks: bool,
+        applied: AppliedOptions,
         settings: &AsyncOptions,
         now: impl FnOnce() -> DateTime<Utc>,
     ) -> Result<Self, Rejection> {
-        let key_name = key_header(headers, settings);
-        let mut names = NAMES;
-        names[0] = key_name;
+        let field = |name| Field::find(headers, name);
+        let mut options = Self::default();
 
-        let relevant = headers.iter().filter(|(name, _)| {
-            if name.eq_ignore_ascii_case(key_name) || name.eq_ignore_ascii_case(IDEMPOTENCY_TTL) {
-                return settings.key_scope != IdempotencyScope::None;
+        if applied.key {
+            let ttl = field("SlimFaas-Idempotency-Ttl")?;
+            let retention = ttl.read(EXPECTED_TTL, |text| seconds(text, KEY_RETENTION))?;
+            let key = field(key_header(headers, settings))?.read(EXPECTED_KEY, parse_key)?;
+            if key.is_none() && retention.is_some() {
+                return Err(ttl.invalid("an idempotency key too"));
             }
-            has_callbacks || !name.eq_ignore_ascii_case(CALLBACK_URL)
-        });
-        let [key, ttl, delay, not_before, ordering, callback] = collect_fields(names, relevant)?;
+            options.key = key.map(|key| (key, retention.unwrap_or(KEY_RETENTION)));
+        }
+        if applied.callback {
+            options.callback = field("X-Callback-Url")?.read(EXPECTED_URL, CallbackUrl::parse)?;
+        }
 
-        let ttl = ttl.read(EXPECTED_TTL, |text| seconds(text, KEY_RETENTION))?;
-        let delay = parse_delay(delay, not_before, now)?;
-        let key = key.read(EXPECTED_KEY, parse_key)?;
-        Ok(Self {
-            key: key.map(|key| (key, ttl.unwrap_or(KEY_RETENTION))),
-            delay,
-            ordering: ordering.read(EXPECTED_KEY, parse_key)?,
-            callback: callback.read(EXPECTED_URL, CallbackUrl::parse)?,
-        })
+        options.delay = parse_delay(field("SlimFaas-Delay")?, field("SlimFaas-Not-Before")?, now)?;
+        options.ordering = field("SlimFaas-Ordering-Key")?.read(EXPECTED_KEY, parse_key)?;
+        let discard =
+            field("SlimFaas-Discard-Result")?.read("true or false", |text| text.parse().ok())?;
+        options.discards_result = discard == Some(true);
+        Ok(options)
     }
 
     /// Returns whether the options can make a call wait.
@@ -158,32 +157,6 @@ fn key_header<'n>(headers: &[Header<'_>], settings: &'n AsyncOptions) -> &'n str
     }
 }
 
-/// Finds the value of each of `names`, and rejects a repeated one.
-fn collect_fields<'n, 'h, 'a: 'h>(
-    names: [&'n str; NAMES.len()],
-    headers: impl Iterator<Item = &'h Header<'a>>,
-) -> Result<[Field<'n, 'a>; NAMES.len()], Rejection> {
-    let mut fields = names.map(|name| Field { name, value: None });
-    for (name, value) in headers {
-        let position = names
-            .iter()
-            .position(|option| option.eq_ignore_ascii_case(name));
-        let Some(position) = position else { continue };
-
-        let field = &mut fields[position];
-        if field.value.is_some() {
-            return Err(field.invalid("only one such header"));
-        }
-        field.value = Some(value);
-    }
-    Ok(fields)
-}
-
-/// Returns whether a request asks for a later start, validly or not.
-pub(crate) fn has_delay(headers: &http::HeaderMap) -> bool {
-    headers.contains_key(DELAY) || headers.contains_key(NOT_BEFORE)
-}
-
 fn parse_delay(
     delay: Field<'_, '_>,
     not_before: Field<'_, '_>,
@@ -205,14 +178,25 @@ fn parse_delay(
     })
 }
 
-/// One of [`NAMES`], with its unparsed value if the request has it.
+/// An option's header, with its unparsed value if the request has it.
 #[derive(Clone, Copy)]
 struct Field<'n, 'a> {
     name: &'n str,
     value: Option<&'a [u8]>,
 }
 
-impl<'a> Field<'_, 'a> {
+impl<'n, 'a> Field<'n, 'a> {
+    /// Finds a header, and rejects a repeated one.
+    fn find(headers: &[Header<'a>], name: &'n str) -> Result<Self, Rejection> {
+        let mut field = Self { name, value: None };
+        for (other, value) in headers {
+            if other.eq_ignore_ascii_case(name) && field.value.replace(value).is_some() {
+                return Err(field.invalid("only one such header"));
+            }
+        }
+        Ok(field)
+    }
+
     fn read<T>(
         self,
         expected: &str,
@@ -468,6 +452,7 @@ fn digest_of<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> [u8; 16] {
 #[cfg(test)]
 mod tests {
     use slimfaas_model::access::visibility::Trust;
+    use slimfaas_model::spec::FunctionSpec;
 
     use super::*;
 
@@ -476,7 +461,11 @@ mod tests {
             .iter()
             .map(|(name, value)| (*name, value.as_bytes()))
             .collect();
-        CallHeaders::parse(&headers, true, &AsyncOptions::default(), || {
+        let all = AppliedOptions {
+            callback: true,
+            ..AppliedOptions::STORED_EVENT
+        };
+        CallHeaders::parse(&headers, all, &AsyncOptions::default(), || {
             DateTime::UNIX_EPOCH
         })
     }
@@ -686,7 +675,11 @@ mod tests {
                 ..AsyncOptions::default()
             };
 
-            let parsed = CallHeaders::parse(&headers, true, &settings, || DateTime::UNIX_EPOCH);
+            let applied = AppliedOptions::of_queue(&FunctionSpec {
+                async_options: settings.clone(),
+                ..FunctionSpec::default()
+            });
+            let parsed = CallHeaders::parse(&headers, applied, &settings, || DateTime::UNIX_EPOCH);
             let key = parsed.unwrap().key.map(|(key, _)| key);
             assert_eq!(key, expected, "{key_scope} {headers:?}");
         }
@@ -773,7 +766,12 @@ mod tests {
             ),
         ] {
             for value in &valid {
-                assert!(parse(&[(name, value)]).is_ok(), "{name}: {value}");
+                let mut headers = vec![(name, *value)];
+                if name.ends_with("-Ttl") {
+                    assert!(is_rejected_for(name, &headers), "a retention needs a key");
+                    headers.push((IDEMPOTENCY_KEY, "k"));
+                }
+                assert!(parse(&headers).is_ok(), "{name}: {value}");
             }
             for value in &invalid {
                 assert!(is_rejected_for(name, &[(name, value)]), "{name}: {value}");

@@ -83,6 +83,28 @@ impl Body {
         Self::streamed(until_error.boxed_local())
     }
 
+    /// Calls `on_sent` once the connection has taken all `length` bytes, and never if the body or the
+    /// connection ends earlier. The response must have a `Content-Length`.
+    #[must_use]
+    pub fn after_last_byte(self, mut length: u64, on_sent: impl Fn() + 'static) -> Self {
+        if length == 0 {
+            on_sent();
+            return self;
+        }
+
+        // hyper does not poll a body of known length to its end, so the bytes are counted.
+        let chunks = self
+            .into_data_stream()
+            .filter_map(|chunk| std::future::ready(chunk.ok()));
+        let counted = chunks.inspect(move |chunk| {
+            length = length.saturating_sub(chunk.len() as u64);
+            if length == 0 {
+                on_sent();
+            }
+        });
+        Self::streamed(counted.boxed_local())
+    }
+
     fn streamed(source: LocalBoxStream<'static, Bytes>) -> Self {
         Self::of(BodyKind::Chunks(Box::new(Chunks {
             source,

@@ -9,7 +9,7 @@ use super::body::Body;
 /// The gateway's own response headers, which pages may read.
 const EXPOSED: &str = "Idempotent-Replayed, Location, Preference-Applied, Retry-After, \
                        Server-Timing, SlimFaas-Call-State, SlimFaas-Element-Id, \
-                       SlimFaas-Ignored-Fields, SlimFaas-State";
+                       SlimFaas-Ignored-Fields, SlimFaas-Ignored-Headers, SlimFaas-State";
 
 /// Returns whether a browser asks for permission to send a cross-origin request.
 pub(crate) fn is_preflight(head: &request::Parts) -> bool {

@@ -87,12 +87,20 @@ pub struct Slot {
     /// The function scales by demand.
     is_measured: bool,
     has_permits: bool,
+    awaits_report: bool,
     kind: SlotUse,
 }
 
 impl Slot {
     pub(crate) fn kind(&self) -> SlotUse {
         self.kind
+    }
+
+    /// Marks the request as work that goes on after a 202, which a scale-down must not interrupt.
+    pub(crate) fn await_report(&mut self) {
+        self.endpoint.accepted.enter();
+        self.live.calls.accepted.enter();
+        self.awaits_report = true;
     }
 
     /// Stops counting the request as activity of its function.
@@ -110,6 +118,10 @@ impl Drop for Slot {
     fn drop(&mut self) {
         if self.is_measured {
             self.live.calls.work.end();
+        }
+        if self.awaits_report {
+            self.endpoint.accepted.leave();
+            self.live.calls.accepted.leave();
         }
         self.endpoint.in_flight.leave();
         self.kind.counter(&self.live).leave();
@@ -386,6 +398,7 @@ fn take(
         live,
         is_measured,
         has_permits: needs_permits,
+        awaits_report: false,
         kind,
     };
 

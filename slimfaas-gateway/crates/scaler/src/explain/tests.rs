@@ -1,6 +1,7 @@
 use std::sync::{Arc, LazyLock};
 
 use slimfaas_model::function::FunctionId;
+use slimfaas_model::queue::wait::WaitReason;
 use slimfaas_model::scaling::group::GroupPhase;
 use slimfaas_model::spec::Dependency;
 use slimfaas_model::status::FunctionState::{Asleep, Attention, Awake, Starting};
@@ -98,9 +99,9 @@ fn says_why_it_sleeps() {
     check(&stopped, Asleep, text);
 
     let mut paused = function(0, 0, &idle);
-    paused.queue.pending = 12;
-    paused.queue.paused = true;
-    let text = "Asleep for 14 min. Its paused queue holds 12 requests.";
+    paused.queue.waits = vec![(WaitReason::Paused, 12)];
+    let text = "Asleep for 14 min. Wakes on the next request. 12 queued calls wait because the queue \
+                is paused; run `slimfaas queue resume`.";
     check(&paused, Asleep, text);
 }
 

@@ -4,7 +4,6 @@ use parking_lot::Mutex;
 use slimfaas_model::function::WorkloadKind;
 use slimfaas_model::spec::{Dependency, FunctionSpec};
 use slimfaas_orchestrator::OrchestratorFuture;
-use slimfaas_platform::clock::Tick;
 use slimfaas_registry::FunctionReport;
 use slimfaas_registry::pod::Pod;
 use slimfaas_registry::usage::QueueCounts;
@@ -316,19 +315,13 @@ async fn waits_for_a_busy_pod_that_is_no_longer_ready_until_the_timeout() {
 async fn waits_for_a_completion_report() {
     let cluster = Arc::new(TestCluster::new(RemovalOrder::HighestOrdinal));
     let call = cluster.call("f-2");
-    let due = Tick::of(clock::now()) + 30 * MINUTE;
-    call.endpoint.expect_report(due);
-    drop(call);
-    cluster.function().live.publish_queue(QueueCounts {
-        accepted: 1,
-        ..QueueCounts::default()
-    });
+    call.endpoint.accepted.enter();
 
     let _running = cluster.scale_down(2);
-    assert!(cluster.scaled_after(10 * MINUTE).await.is_empty());
+    assert!(cluster.scaled_after(40 * MINUTE).await.is_empty());
 
-    let reported = QueueCounts::default();
-    cluster.function().live.publish_queue(reported);
+    call.endpoint.accepted.leave();
+    drop(call);
     assert_eq!(cluster.scaled_after(MINUTE).await, ["2 [f-2]"]);
 }
 

@@ -116,6 +116,7 @@ fn gateway(registry: &Arc<Registry>) -> Gateway {
         registry: Arc::clone(registry),
         callers: Arc::new(Inert),
         identities: None,
+        jobs: None,
         wake: Arc::new(Inert),
         callback_networks: Default::default(),
         identity_headers: Vec::new(),

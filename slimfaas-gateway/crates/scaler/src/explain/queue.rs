@@ -1,0 +1,64 @@
+//! Describes why queued calls wait, and what ends each wait. Pure.
+
+use slimfaas_config::plural::counted;
+use slimfaas_model::queue::wait::WaitReason;
+
+/// The state of a function's queue.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct QueueSummary {
+    /// Queued requests that keep the function awake.
+    pub pending: u64,
+    /// Number of dead letters.
+    pub dead: u64,
+    /// Number of calls that wait, for each reason that applies.
+    pub waits: Vec<(WaitReason, u64)>,
+    /// Result callbacks to other servers that wait, or are dead letters.
+    pub undelivered_callbacks: u64,
+}
+
+impl QueueSummary {
+    /// Returns whether calls wait for a reason that the function's owner has not declared.
+    pub(super) fn is_held_back(&self) -> bool {
+        self.waits.iter().any(|(reason, _)| {
+            matches!(reason, WaitReason::RetryBudget | WaitReason::UnreadResults)
+        })
+    }
+
+    /// Returns a sentence for each wait, each after a space.
+    pub(super) fn describe_waits(&self) -> String {
+        let mut text = String::new();
+        for &(reason, count) in &self.waits {
+            let calls = counted(count, "queued call");
+            let verb = if count == 1 { "waits" } else { "wait" };
+            text += &format!(" {calls} {verb} {}.", cause_and_remedy(reason));
+        }
+
+        if self.undelivered_callbacks > 0 {
+            let callbacks = counted(self.undelivered_callbacks, "undelivered result callback");
+            text += &format!(" It has {callbacks}; check the receiver, and `slimfaas queue`.");
+        }
+        text
+    }
+}
+
+fn cause_and_remedy(reason: WaitReason) -> &'static str {
+    match reason {
+        WaitReason::StartTime => "for the start time that the caller has set",
+        WaitReason::OrderingKey => "for an earlier call with the same ordering key to end",
+        WaitReason::RetryDelay => "for a retry; check the function's log",
+        WaitReason::RetryBudget => {
+            "for the retry budget, because calls keep failing; repair the function"
+        }
+        WaitReason::UnreadResults => {
+            "because unread results fill a client's share; read them, or set WhenFull to \
+             DropOldest. `slimfaas queue clients` names the client"
+        }
+        WaitReason::Paused => "because the queue is paused; run `slimfaas queue resume`",
+        WaitReason::NoReplica => "for a replica that takes calls",
+        WaitReason::ConcurrencyLimit => "for a free slot; allow more replicas or parallel requests",
+        WaitReason::RateLimit => "for the rate limit; raise MaxRequestsPerSecond",
+        WaitReason::CompletionReport => {
+            "for a completion report after a 202; if 202 means done, set AcceptedIsSuccess"
+        }
+    }
+}

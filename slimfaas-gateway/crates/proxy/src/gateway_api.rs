@@ -17,7 +17,7 @@ use slimfaas_telemetry::trace::TraceContext;
 use crate::authorize::call::RequestSender;
 use crate::authorize::callback_url::CallbackPolicy;
 use crate::authorize::origin_policy::OriginPolicy;
-use crate::authorize::provenance::SourceKind;
+use crate::authorize::provenance::{CallbackSender, SourceKind};
 use crate::authorize::tenancy::Tenancy;
 use crate::budget::body::Purpose;
 use crate::client::request_body::{BodyLimits, Buffered, ClientBody, RequestBody};
@@ -207,8 +207,13 @@ impl ApiRequest<'_> {
             prefixes,
             networks: &gateway.callback_networks,
         };
+        let source = CallbackSender {
+            kind: SourceKind::Job,
+            id: job,
+            may_have_policies: true,
+        };
         let headers = header_list(&self.head.headers);
-        enqueue::accept_callback(gateway, (SourceKind::Job, job), &policy, url, &headers)
+        enqueue::accept_callback(gateway, source, &policy, url, &headers)
     }
 
     /// Reads the whole body, accounting its memory to the client and `workload`. Later calls return

@@ -37,6 +37,15 @@ pub(crate) enum SourceKind {
     Job,
 }
 
+/// The function or job that is asked for a callback.
+#[derive(Clone, Copy)]
+pub(crate) struct CallbackSender<'a> {
+    pub(crate) kind: SourceKind,
+    pub(crate) id: &'a FunctionId,
+    /// Its namespace has NetworkPolicies, or that is unknown.
+    pub(crate) may_have_policies: bool,
+}
+
 impl Provenance {
     /// Describes a call of `caller`.
     pub(crate) fn of(caller: &Caller) -> Self {

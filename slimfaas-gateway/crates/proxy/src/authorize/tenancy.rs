@@ -15,6 +15,7 @@ use slimfaas_model::net::network::IpNetwork;
 use slimfaas_registry::PeerPod;
 use slimfaas_registry::view::Function;
 
+use super::provenance::CallbackSender;
 use super::visibility::is_inside;
 
 /// The boundaries between the namespaces of one installation. The default has none.
@@ -93,13 +94,12 @@ impl Tenancy {
 
     /// Returns whether `source` may send result callbacks to `receiver`. A callback has no connection
     /// on which NetworkPolicies could be evaluated, so any policy of either tenant forbids it.
-    pub(crate) fn allows_callback(&self, source: &Function, receiver: &Function) -> bool {
+    pub(crate) fn allows_callback(&self, source: CallbackSender<'_>, receiver: &Function) -> bool {
         if source.id.namespace == receiver.id.namespace || !self.isolates(&receiver.id.namespace) {
             return true;
         }
 
-        let may_restrict_egress =
-            source.workload.has_network_policies && self.isolates(&source.id.namespace);
+        let may_restrict_egress = source.may_have_policies && self.isolates(&source.id.namespace);
         !may_restrict_egress && !receiver.workload.has_network_policies
     }
 

@@ -29,7 +29,7 @@ use super::options::{
 };
 use crate::authorize::call::AuthorizedCall;
 use crate::authorize::callback_url::{CallbackPolicy, CallbackReceiver};
-use crate::authorize::provenance::{CallbackSource, Provenance, SourceKind};
+use crate::authorize::provenance::{CallbackSender, CallbackSource, Provenance, SourceKind};
 use crate::authorize::visibility;
 use crate::budget::body::{Buffer, Purpose};
 use crate::client::request_body::{BodyLimits, Buffered, ClientBody, RequestBody};
@@ -475,7 +475,11 @@ fn authorize_options(
             prefixes: &function.spec.durable.callback_urls,
             networks: &gateway.callback_networks,
         };
-        let source = (SourceKind::Function, &function.id);
+        let source = CallbackSender {
+            kind: SourceKind::Function,
+            id: &function.id,
+            may_have_policies: function.workload.has_network_policies,
+        };
         options.callback = Some(accept_callback(
             gateway,
             source,
@@ -491,7 +495,7 @@ fn authorize_options(
 /// each attempt is authorized again.
 pub(crate) fn accept_callback(
     gateway: &Gateway,
-    (kind, source): (SourceKind, &FunctionId),
+    source: CallbackSender<'_>,
     policy: &CallbackPolicy<'_>,
     url: &CallbackUrl,
     headers: &[Header<'_>],
@@ -499,23 +503,21 @@ pub(crate) fn accept_callback(
     let view = gateway.registry.view();
     let receiver = policy.authorize(url, |name| {
         let is_by_host = false;
-        let receiver = route::find_function(&view, name, is_by_host)?;
-
-        // A callback has no connection on which NetworkPolicies could be evaluated.
-        let is_foreign = receiver.id.namespace != source.namespace;
-        if is_foreign && gateway.tenancy.applies_policies(receiver) {
-            return None;
-        }
-        Some(Arc::clone(receiver))
+        route::find_function(&view, name, is_by_host)
+            .filter(|receiver| gateway.tenancy.allows_callback(source, receiver))
+            .cloned()
     })?;
 
     let route = match &receiver {
         CallbackReceiver::Function { route, .. } => route.clone(),
         CallbackReceiver::Server(_) => String::new(),
     };
-    let id = source.clone();
     let provenance = Provenance {
-        callback: Some(CallbackSource { kind, id, route }),
+        callback: Some(CallbackSource {
+            kind: source.kind,
+            id: source.id.clone(),
+            route,
+        }),
         ..Provenance::of(policy.caller)
     };
 

@@ -267,7 +267,7 @@ impl IntakeShared {
         let quota = self.quota();
         let for_function = proposing.by_function.held(function);
         let own = by_client.min(for_function);
-        let queue = Share::new(quota.function_bytes, usage.queue.total().bytes);
+        let queue = Share::new(quota.function_bytes, usage.queue.calls.bytes);
         usage.store.calls.bytes += proposing.total;
         usage.tenant.calls.bytes += by_tenant;
         usage.queue.calls.bytes += own + expected_growth(queue, for_function - own);
@@ -367,7 +367,7 @@ impl IntakeShared {
         request: Accepted,
         file: Option<BodyFile>,
     ) -> Result<Receipt, NotStored> {
-        let retention = options::result_retention(&request.function);
+        let retention = options::result_retention(&request);
         match self.prepare(id, request, file, retention).await? {
             Admission::New(call) => self.submit(call).await,
             Admission::Replayed(receipt) => Ok(receipt),

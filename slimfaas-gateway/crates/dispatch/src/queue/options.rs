@@ -2,14 +2,16 @@
 
 use std::time::Duration;
 
-use slimfaas_model::function::StoredPart;
+use slimfaas_model::function::{FunctionId, StoredPart};
 use slimfaas_model::id::RequestId;
 use slimfaas_model::queue::call::CallSecret;
 use slimfaas_model::queue::request::QueuedBody;
 use slimfaas_model::spec::FunctionSpec;
 use slimfaas_model::time::duration::millis;
 use slimfaas_platform::clock;
-use slimfaas_proxy::queued::{CallbackReceiver, Delay, RequestedOptions, ScopedKey};
+use slimfaas_proxy::queued::{
+    Accepted, CallbackReceiver, Delay, RequestedCallback, RequestedOptions, ScopedKey,
+};
 use slimfaas_registry::view::Function;
 use slimfaas_store::Store;
 use slimfaas_store::state::queue::call::{
@@ -82,10 +84,9 @@ pub(super) async fn resolve_call_options(
     }
 
     let requested = *requested.unwrap_or_default();
-    let callback = requested.callback.map(|receiver| CallbackTarget {
-        context: requested.context,
-        ..callback_target(function, receiver)
-    });
+    let callback = requested
+        .callback
+        .map(|callback| callback_target(&function.id, callback));
 
     Some(Box::new(CallOptions {
         key: requested.key.map(|key| idempotency_key(&key, body)),
@@ -96,9 +97,10 @@ pub(super) async fn resolve_call_options(
     }))
 }
 
-pub(super) fn result_retention(function: &Function) -> Option<ResultRetention> {
-    let ttl_ms = millis(function.spec.durable.result_ttl);
-    if ttl_ms == 0 {
+pub(super) fn result_retention(request: &Accepted) -> Option<ResultRetention> {
+    let ttl_ms = millis(request.function.spec.durable.result_ttl);
+    let options = request.options.as_ref();
+    if ttl_ms == 0 || options.is_some_and(|options| options.discards_result) {
         return None;
     }
 
@@ -153,7 +155,9 @@ async fn start_after(store: &Store, delay_ms: u64) -> Start {
     Start::After(delay_ms)
 }
 
-fn callback_target(called: &Function, receiver: CallbackReceiver) -> CallbackTarget {
+/// Addresses the callback of the function or job `source`.
+pub(crate) fn callback_target(source: &FunctionId, callback: RequestedCallback) -> CallbackTarget {
+    let RequestedCallback { receiver, context } = callback;
     match receiver {
         CallbackReceiver::Function {
             function,
@@ -165,14 +169,14 @@ fn callback_target(called: &Function, receiver: CallbackReceiver) -> CallbackTar
             queue: function.id.clone(),
             target,
             is_internal,
-            context: Vec::new(),
+            context,
         },
         CallbackReceiver::Server(url) => CallbackTarget {
             id: new_id(),
-            queue: called.id.part(StoredPart::Callbacks),
+            queue: source.part(StoredPart::Callbacks),
             target: url,
             is_internal: false,
-            context: Vec::new(),
+            context,
         },
     }
 }

@@ -18,6 +18,7 @@ use slimfaas_platform::drain;
 use slimfaas_proxy::budget::body::BodyMemory;
 use slimfaas_proxy::headers::{self, ELEMENT_ID, PROVENANCE, TRY_NUMBER};
 use slimfaas_proxy::queued::{Content, Delivered, Delivery, DeliveryDenied, ResponsePart};
+use slimfaas_proxy::slot::Slot;
 use slimfaas_registry::Registry;
 use slimfaas_registry::usage::QueueCounts;
 use slimfaas_registry::view::Function;
@@ -92,6 +93,19 @@ impl AttemptKey {
     }
 }
 
+/// An attempt of this gateway, until it ends or the log revokes it.
+struct RunningAttempt {
+    task: AbortHandle,
+    /// Holds the pod's slot from a 202 until the completion report or its timeout.
+    kept_slot: Option<oneshot::Receiver<Slot>>,
+}
+
+impl RunningAttempt {
+    fn awaits_report(&self) -> bool {
+        self.kept_slot.as_ref().is_some_and(|slot| !slot.is_empty())
+    }
+}
+
 /// The sources of the changes after which demand and slots must be updated.
 struct DemandWatches {
     queues: watch::Receiver<()>,
@@ -118,6 +132,7 @@ struct PreparedDelivery {
     head: DecodedHead,
     timeout: Duration,
     response: Option<mpsc::Sender<ResponsePart>>,
+    accepted: Option<oneshot::Sender<Slot>>,
     report: oneshot::Sender<Delivered>,
 }
 
@@ -131,6 +146,7 @@ impl PreparedDelivery {
             provenance: self.head.provenance,
             timeout: self.timeout,
             response: self.response,
+            accepted: self.accepted,
             report: self.report,
         };
 
@@ -261,7 +277,7 @@ pub struct QueueWorker {
     stats: Arc<AsyncStats>,
     next_core: usize,
     attempts: JoinSet<AttemptKey>,
-    running_attempts: BTreeMap<AttemptKey, AbortHandle>,
+    running_attempts: BTreeMap<AttemptKey, RunningAttempt>,
     /// The proposals in progress that configure a queue.
     configuring: BTreeMap<FunctionId, AbortHandle>,
     /// Functions to update even if unchanged, such as those whose proposal has ended.
@@ -359,7 +375,10 @@ impl QueueWorker {
                 },
                 Some(result) = self.attempts.join_next() => {
                     // An aborted attempt was removed when it was revoked.
-                    if let Ok(key) = result {
+                    if let Ok(key) = result
+                        && let Some(running) = self.running_attempts.get(&key)
+                        && !running.awaits_report()
+                    {
                         self.running_attempts.remove(&key);
                     }
                 }
@@ -425,13 +444,13 @@ impl QueueWorker {
             Effect::Deliver(assigned) => self.deliver(assigned),
             Effect::Postpone(assignment) => self.postpone(AttemptKey::of(&assignment)),
             Effect::Revoke { id, attempt } => {
-                if let Some(task) = self.running_attempts.remove(&AttemptKey { id, attempt }) {
-                    task.abort();
+                if let Some(running) = self.running_attempts.remove(&AttemptKey { id, attempt }) {
+                    running.task.abort();
                 }
             }
             Effect::RevokeAll => {
-                for task in self.running_attempts.values() {
-                    task.abort();
+                for running in self.running_attempts.values() {
+                    running.task.abort();
                 }
                 self.running_attempts.clear();
 
@@ -451,10 +470,12 @@ impl QueueWorker {
     fn spawn_attempt(
         &mut self,
         key: AttemptKey,
+        kept_slot: Option<oneshot::Receiver<Slot>>,
         attempt: impl Future<Output = ()> + Send + 'static,
     ) {
         let task = self.attempts.spawn(attempt.map(move |()| key));
-        self.running_attempts.insert(key, task);
+        self.running_attempts
+            .insert(key, RunningAttempt { task, kept_slot });
     }
 
     /// Returns a request to the queue after a pause, because it does not fit the memory now.
@@ -462,7 +483,7 @@ impl QueueWorker {
         self.stats.count_attempt("unsent");
 
         let store = self.store.clone();
-        self.spawn_attempt(key, async move {
+        self.spawn_attempt(key, None, async move {
             tokio::time::sleep(WITHOUT_BODY_PAUSE).await;
             propose_outcome(&store, key, AttemptEnd::Returned).await;
         });
@@ -477,7 +498,12 @@ impl QueueWorker {
             self.fail_unreadable(key);
             return;
         };
-        let (delivery, pending_outcome) = self.prepare_delivery(assigned.assignment, request.head);
+        let (mut delivery, pending_outcome) =
+            self.prepare_delivery(assigned.assignment, request.head);
+        let (slot_sender, kept_slot) = oneshot::channel();
+        if pending_outcome.accepted_end.is_none() {
+            delivery.accepted = Some(slot_sender);
+        }
 
         // The store reserves memory for an attempt until its encoded request is dropped. Reading a
         // body file and recording a response use that memory until the attempt ends.
@@ -490,12 +516,12 @@ impl QueueWorker {
                 let records_response = pending_outcome.response.is_some();
                 // Without a recording, the reservation is dropped here.
                 let response_reservation = records_response.then_some(reservation);
-                self.spawn_attempt(key, async move {
+                self.spawn_attempt(key, Some(kept_slot), async move {
                     pending_outcome.propose().await;
                     drop(response_reservation);
                 });
             }
-            QueuedBody::File(file) => self.spawn_attempt(key, async move {
+            QueuedBody::File(file) => self.spawn_attempt(key, Some(kept_slot), async move {
                 deliver_file(delivery, file, pending_outcome).await;
                 drop(reservation);
             }),
@@ -510,7 +536,11 @@ impl QueueWorker {
     fn fail_unreadable(&mut self, key: AttemptKey) {
         let store = self.store.clone();
         let end = AttemptEnd::Failed("the queued request cannot be read".to_owned());
-        self.spawn_attempt(key, async move { propose_outcome(&store, key, end).await });
+        self.spawn_attempt(
+            key,
+            None,
+            async move { propose_outcome(&store, key, end).await },
+        );
     }
 
     fn record_wait(&self, assignment: &Assignment) {
@@ -546,6 +576,7 @@ impl QueueWorker {
             head,
             timeout: Duration::from_millis(assignment.timeout_ms),
             response: response_sender,
+            accepted: None,
             report: report_sender,
         };
         let outcome = PendingOutcome {

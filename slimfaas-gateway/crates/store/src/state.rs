@@ -213,7 +213,7 @@ impl ReplicatedState {
     ) -> Result<Reply> {
         match command {
             Command::Version(version) => self.raise_version(version, tables),
-            Command::Job(command) => self.jobs.apply(command, now_ms, tables),
+            Command::Job(command) => self.apply_job(command, now_ms, tables, effects),
             Command::Document(command) => documents::apply(command, tables),
             // A correction of the time concerns both the schedules and the queue.
             Command::Clock {
@@ -228,7 +228,7 @@ impl ReplicatedState {
                     .correct_schedules(corrected_ms, since_ms, tables)?;
                 self.queue.apply(command, tables, effects)
             }
-            Command::KeyedJob { key, command } => self.keyed_job(key, command, tables),
+            Command::KeyedJob { key, command } => self.keyed_job(key, command, tables, effects),
             Command::Tick {
                 schedule,
                 planned_ms,
@@ -248,11 +248,37 @@ impl ReplicatedState {
         }
     }
 
+    /// Applies a command of the jobs, and queues the callback of a run that it ends.
+    fn apply_job(
+        &mut self,
+        command: JobCommand,
+        now_ms: u64,
+        tables: &mut impl Tables,
+        effects: &mut Vec<StateEffect>,
+    ) -> Result<Reply> {
+        if let JobCommand::Run(run) = &command
+            && let Some(limit) = self.queue.check_run_callback(tables, run)?
+        {
+            return Ok(Reply::Refused(limit));
+        }
+
+        let ending = command.ending();
+        let reply = self.jobs.apply(command, now_ms, tables)?;
+        if reply == Reply::Done
+            && let Some((id, outcome)) = ending
+        {
+            self.queue
+                .call_back_from_run(id, outcome, tables, effects)?;
+        }
+        Ok(reply)
+    }
+
     fn keyed_job(
         &mut self,
         key: IdempotencyKey,
         command: JobCommand,
         tables: &mut impl Tables,
+        effects: &mut Vec<StateEffect>,
     ) -> Result<Reply> {
         let Some((id, job, client)) = command.requested() else {
             return Ok(Reply::Stale);
@@ -263,7 +289,7 @@ impl ReplicatedState {
             return Ok(reply);
         }
 
-        let reply = self.jobs.apply(command, self.queue.clock_ms(), tables)?;
+        let reply = self.apply_job(command, self.queue.clock_ms(), tables, effects)?;
         if reply == Reply::Done {
             self.queue.put_job_key(tables, key, &job, id, client)?;
         }

@@ -12,6 +12,7 @@ use slimfaas_model::net::client::ClientId;
 use slimfaas_orchestrator::Orchestrator;
 use slimfaas_orchestrator::jobs::JobRunner;
 use slimfaas_platform::clock;
+use slimfaas_proxy::queued::RequestedCallback;
 use slimfaas_registry::Registry;
 use slimfaas_store::state::jobs::command::{JobCommand, JobShare, NewRun, NewSchedule};
 use slimfaas_store::state::queue::call::IdempotencyKey;
@@ -25,6 +26,7 @@ use super::origin::{RunOrigin, WithOrigin};
 use super::resolve::Requester;
 use super::stats::JobStats;
 use super::trace;
+use crate::queue::callback_target;
 use crate::random::random;
 
 /// Maximum wait for a majority to store a command.
@@ -133,8 +135,10 @@ impl Jobs {
         submitter: Submitter,
         sender: Option<TraceContext>,
         key: Option<IdempotencyKey>,
+        callback: Option<RequestedCallback>,
     ) -> Result<Stored<RunId>, JobsError> {
-        let run = self.new_run(job, spec, submitter.requester, submitter, |_id| sender)?;
+        let mut run = self.new_run(job, spec, submitter.requester, submitter, |_id| sender)?;
+        run.callback = callback.map(|callback| Box::new(callback_target(job, callback)));
         let id = run.id;
         let stored = self.store_once(JobCommand::Run(run), key).await;
 
@@ -231,6 +235,7 @@ impl Jobs {
             total_max: submitter.requester.share(self.limits.waiting),
             share: submitter.share_of(self.spec_bytes),
             spec: encoded,
+            callback: None,
         })
     }
 

@@ -365,7 +365,7 @@ async fn limits_concurrent_log_streams() {
     let job = FunctionId::new("default", "report");
     let spec = RunSpec::default();
     let id = jobs
-        .run(&job, spec, Submitter::OWNER, None, None)
+        .run(&job, spec, Submitter::OWNER, None, None, None)
         .await
         .unwrap()
         .id;
@@ -479,7 +479,7 @@ async fn a_run_starts_after_a_panic_of_the_first_attempt() {
     let job = FunctionId::new("default", "report");
     let spec = RunSpec::default();
     let id = jobs
-        .run(&job, spec, Submitter::OWNER, None, None)
+        .run(&job, spec, Submitter::OWNER, None, None, None)
         .await
         .unwrap()
         .id;

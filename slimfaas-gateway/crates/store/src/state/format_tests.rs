@@ -73,6 +73,7 @@ fn new_run(number: u8) -> NewRun {
         job_max: 4,
         total_max: u32::MAX,
         share: job_share(),
+        callback: None,
     }
 }
 

@@ -297,6 +297,7 @@ impl StoreInventory {
             // These are parts or indexes of items that are counted above.
             StateTable::Requests
             | StateTable::JobSpecs
+            | StateTable::JobCallbacks
             | StateTable::Ready
             | StateTable::Held
             | StateTable::Timers

@@ -60,10 +60,12 @@ pub enum StateTable {
     Flows = 21,
     /// Function's number, attempts in flight, last turn → flow that has a ready request.
     Turns = 22,
+    /// Run of a job that has not ended → the receiver of its outcome.
+    JobCallbacks = 23,
 }
 
 impl StateTable {
-    pub(crate) const ALL: [Self; 23] = [
+    pub(crate) const ALL: [Self; 24] = [
         Self::Meta,
         Self::Functions,
         Self::Nodes,
@@ -87,6 +89,7 @@ impl StateTable {
         Self::Finished,
         Self::Flows,
         Self::Turns,
+        Self::JobCallbacks,
     ];
 
     pub(crate) fn of(number: u8) -> Option<Self> {

@@ -490,6 +490,7 @@ fn new_run(id: RunId, name: &str, job_max: u32, total_max: u32) -> NewRun {
         job_max,
         total_max,
         share: job_share(),
+        callback: None,
     }
 }
 

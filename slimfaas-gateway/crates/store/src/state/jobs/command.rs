@@ -1,12 +1,13 @@
 //! Commands of jobs.
 
 use bytes::Bytes;
-use slimfaas_model::codec::{record, tagged};
+use slimfaas_model::codec::{Codec, record, tagged};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::{RunId, ScheduleId};
 use slimfaas_model::net::client::ClientId;
 
 use crate::state::error_text;
+use crate::state::queue::call::{CallOutcome, CallbackTarget};
 
 tagged! {
     /// One change of runs or schedules.
@@ -91,6 +92,18 @@ impl JobCommand {
         }
     }
 
+    /// Returns the run that the command ends, unless it has ended before, with its outcome.
+    pub(crate) fn ending(&self) -> Option<(RunId, CallOutcome)> {
+        match self {
+            Self::Finish { id, end } => match end {
+                RunEnd::Succeeded => Some((*id, CallOutcome::Succeeded)),
+                RunEnd::Failed(_) => Some((*id, CallOutcome::Failed)),
+            },
+            Self::Delete { id } => Some((*id, CallOutcome::Cancelled)),
+            _ => None,
+        }
+    }
+
     /// Returns whether the command can queue a run, or store a requested schedule.
     pub(crate) fn adds_work(&self) -> bool {
         match self {
@@ -126,6 +139,25 @@ record! {
         pub total_max: u32,
         /// The share to which it is accounted.
         pub share: JobShare,
+        /// The receiver of its outcome.
+        pub callback: Option<Box<CallbackTarget>>,
+    }
+}
+
+impl NewRun {
+    /// Returns the size of the spec and the callback, as it counts against the limits.
+    pub(super) fn bytes(&self) -> usize {
+        let callback = self.callback.as_ref();
+        self.spec.len() + callback.map_or(0, |target| target.to_row().len())
+    }
+}
+
+record! {
+    /// The callback of a run that has not ended.
+    pub(crate) struct RunCallback {
+        pub job: FunctionId,
+        pub client: ClientId,
+        pub target: Box<CallbackTarget>,
     }
 }
 
@@ -184,7 +216,7 @@ impl JobCommand {
     /// The approximate size of its encoded form.
     pub(crate) fn size_hint(&self) -> usize {
         match self {
-            Self::Run(run) => run.spec.len() + 256,
+            Self::Run(run) => run.bytes() + 256,
             Self::Schedule(schedule) => schedule.spec.len() + 256,
             Self::Finish { .. } => error_text::BYTES_MAX + 64,
             _ => 192,

@@ -13,7 +13,7 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::{RunId, ScheduleId};
 use slimfaas_model::net::client::ClientId;
 
-use crate::state::jobs::command::{JobCommand, JobShare, NewRun, NewSchedule, RunEnd};
+use crate::state::jobs::command::{JobCommand, JobShare, NewRun, NewSchedule, RunCallback, RunEnd};
 use crate::state::jobs::share::{ItemLimits, JobItem, check_room};
 use crate::state::reply::{Limit, Reply};
 use crate::state::share::Amount;
@@ -42,7 +42,7 @@ record! {
         pub phase: RunPhase,
         /// The client that has asked for the run, or for its schedule.
         pub client: ClientId,
-        /// Size of the spec in bytes; zero for an adopted run.
+        /// Size of the spec and the callback in bytes; zero for an adopted run.
         pub spec_bytes: u64,
         /// Runs of a job start by round, and then by `order`. A client has one run in each round, so
         /// that clients take turns.
@@ -312,15 +312,23 @@ impl JobRegistry {
         let queued = JobRun {
             round: self.next_round(&run.job, run.share.turns_of),
             turns_of: run.share.turns_of,
-            job: run.job,
+            job: run.job.clone(),
             order: self.next_order,
             queued_ms: now_ms,
             ttl_ms: run.ttl_ms,
             phase: RunPhase::Queued,
             client: run.share.client,
-            spec_bytes: run.spec.len() as u64,
+            spec_bytes: run.bytes() as u64,
         };
         tables.put(StateTable::JobSpecs, &run.id.0, &run.spec)?;
+        if let Some(target) = run.callback {
+            let callback = RunCallback {
+                job: run.job,
+                client: run.share.client,
+                target,
+            };
+            tables.put(StateTable::JobCallbacks, &run.id.0, &callback.to_row())?;
+        }
         self.put(run.id, queued, tables)
     }
 
@@ -569,7 +577,7 @@ pub fn limit_reached(runs: &BTreeMap<RunId, JobRun>, run: &NewRun) -> Option<Lim
     let new = JobItem {
         job: &run.job,
         client: run.share.client,
-        spec_bytes: run.spec.len() as u64,
+        spec_bytes: run.bytes() as u64,
     };
     let queued = runs.values().filter(|run| run.phase == RunPhase::Queued);
     let limits = item_limits(run.job_max, run.total_max, run.share);

@@ -34,6 +34,7 @@ fn new_run(number: u8) -> NewRun {
         job_max: JOB_MAX,
         total_max: TOTAL_MAX,
         share: job_share(),
+        callback: None,
     }
 }
 

@@ -8,13 +8,14 @@ use bytes::Bytes;
 use slimfaas_model::codec::Codec;
 use slimfaas_model::function::{FunctionId, StoredPart};
 use slimfaas_model::hash::stable_hash;
-use slimfaas_model::id::RequestId;
+use slimfaas_model::id::{RequestId, RunId};
 use slimfaas_model::net::client::ClientId;
 use slimfaas_model::queue::request::{PayloadHead, QueuedBody};
 
 use super::finished::FinishedItem;
 use super::room::{QueueAccount, call_bytes};
 use super::{Queue, Txn};
+use crate::state::jobs::command::RunCallback;
 use crate::state::queue::admission::Room;
 use crate::state::queue::call::{
     CallExtras, CallOptions, CallOutcome, CallResponse, CallResult, CallbackTarget,
@@ -238,6 +239,29 @@ impl Queue {
         self.check_room(txn.tables, calls)?;
         self.dispatch(txn, calls.function)?;
         Ok(Reply::Done)
+    }
+
+    /// Queues the callback of a run that has ended, unless it has none or has sent it.
+    pub(crate) fn call_back_from_run(
+        &mut self,
+        id: RunId,
+        outcome: CallOutcome,
+        tables: &mut impl Tables,
+        effects: &mut Vec<StateEffect>,
+    ) -> Result<()> {
+        let Some(callback) = tables.decoded::<RunCallback>(StateTable::JobCallbacks, &id.0)? else {
+            return Ok(());
+        };
+        tables.remove(StateTable::JobCallbacks, &id.0)?;
+
+        let end = CallEnd {
+            id: RequestId(id.0),
+            source: &callback.job,
+            client: callback.client,
+            outcome,
+            response: None,
+        };
+        self.enqueue_callback(&mut Txn { tables, effects }, end, *callback.target)
     }
 
     /// Queues the POST that sends the outcome of a call to its callback target.

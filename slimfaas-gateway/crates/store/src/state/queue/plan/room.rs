@@ -7,6 +7,7 @@ use slimfaas_model::net::client::ClientId;
 use slimfaas_model::spec::WhenFull;
 
 use super::{Queue, REQUEST_OVERHEAD_BYTES, Txn};
+use crate::state::jobs::command::NewRun;
 use crate::state::queue::admission::{Room, StoreUsage};
 use crate::state::queue::call::{CallExtras, CallOptions, KEY_BYTES};
 use crate::state::queue::command::{Enqueue, Limit, NewCall, Reply};
@@ -222,6 +223,23 @@ impl Queue {
                 return Ok(Some(limit));
             }
         }
+    }
+
+    /// Returns the limit that the callback of a new run would exceed now. The room is not reserved,
+    /// since the limits of runs bound the callbacks that are still to come.
+    pub(crate) fn check_run_callback(
+        &mut self,
+        tables: &impl TableReader,
+        run: &NewRun,
+    ) -> Result<Option<Limit>> {
+        let Some(callback) = &run.callback else {
+            return Ok(None);
+        };
+
+        let client = run.share.client.passed_on(&run.job, &callback.queue);
+        let account = QueueAccount::new(Room::Calls, &callback.queue, client);
+        let usage = self.usage(tables, account)?;
+        Ok(usage.limit_reached(&self.meta.limits, callback.to_row().len() as u64))
     }
 
     /// Returns whether a request must wait for its client's unread results or undelivered callbacks.

@@ -173,7 +173,7 @@ impl KeyedClients {
         };
         let ordering_key = client.is_multiple_of(2).then_some(client);
         // The ledger expects every key and result to be kept.
-        let sender = Sender::rejecting(self.rng.weighted(&[(3, 101), (1, 102)]));
+        let sender = Sender(self.rng.weighted(&[(3, 101), (1, 102)]));
 
         // Start from a plain `Enqueue`, and turn it into a `Submit` with options below.
         let mut operation = workload.new_call(id(function), sender);

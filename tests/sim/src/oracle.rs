@@ -13,7 +13,7 @@ use slimfaas_store::state::queue::command::{Command, QueueQuota, Reply};
 use slimfaas_store::state::queue::request::PeerRun;
 
 use crate::journal::Event;
-use crate::workload::{Operation, OperationKind};
+use crate::workload::{Operation, OperationKind, when_full};
 
 /// The history of one queued request.
 #[derive(Clone, Debug, Default)]
@@ -46,7 +46,7 @@ pub struct RequestHistory {
 
 impl RequestHistory {
     /// Returns the history of a request that `command` is about to store.
-    fn new(number: u64, is_bulk_target: bool, command: &Command) -> Self {
+    fn new(number: u64, is_bulk_target: bool, retries: usize, command: &Command) -> Self {
         let (enqueue, key, result) = match command {
             Command::Enqueue(enqueue) => (enqueue, None, None),
             Command::Submit { enqueue, options } => (enqueue, options.key, options.result),
@@ -55,8 +55,8 @@ impl RequestHistory {
 
         Self {
             number,
-            retries: enqueue.policy.retry_delays_ms.len(),
-            when_full: enqueue.policy.when_full,
+            retries,
+            when_full: when_full(&enqueue.function),
             key_retention_ms: key.map(|key| key.retention_ms),
             result_ttl_ms: result.map(|result| result.ttl_ms),
             may_be_deleted: is_bulk_target,
@@ -119,8 +119,10 @@ impl Oracle {
             OperationKind::Enqueue {
                 number,
                 is_bulk_target,
+                retries,
             } => {
-                let new_history = RequestHistory::new(number, is_bulk_target, &operation.command);
+                let new_history =
+                    RequestHistory::new(number, is_bulk_target, retries, &operation.command);
                 // A client may propose the same request again, which keeps its history.
                 let history = self.histories.entry(id).or_insert(new_history);
                 history.proposed += 1;
@@ -153,7 +155,7 @@ impl Oracle {
         match command {
             Command::Limits(limits) => self.may_be_full |= *limits != QueueQuota::default(),
             Command::Submit { enqueue, options }
-                if options.result.is_some() && enqueue.policy.when_full == WhenFull::Reject =>
+                if options.result.is_some() && when_full(&enqueue.function) == WhenFull::Reject =>
             {
                 self.result_keepers.insert(enqueue.client);
             }

@@ -1,6 +1,5 @@
 //! Bugs that tests plant in the simulated environment, to show that the invariants detect them.
 
-use slimfaas_model::spec::WhenFull;
 use slimfaas_store::state::queue::command::Command;
 use slimfaas_store::state::queue::request::AttemptEnd;
 
@@ -38,20 +37,12 @@ pub enum Planted {
 impl Planted {
     /// Changes a command on its way to the store, after the oracle has seen it.
     pub(crate) fn corrupt(self, command: &mut Command) {
-        match (self, &mut *command) {
-            (Self::UnwantedEviction, _) => {
-                for enqueue in command.enqueued() {
-                    enqueue.policy.when_full = WhenFull::DropOldest;
-                }
-            }
-            (Self::CancelledAsDone, Command::Cancel(id)) => {
-                *command = Command::Complete {
-                    id: *id,
-                    attempt: 1,
-                    end: AttemptEnd::Status(200),
-                };
-            }
-            _ => {}
+        if let (Self::CancelledAsDone, Command::Cancel(id)) = (self, &*command) {
+            *command = Command::Complete {
+                id: *id,
+                attempt: 1,
+                end: AttemptEnd::Status(200),
+            };
         }
     }
 }

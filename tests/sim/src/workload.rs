@@ -21,7 +21,7 @@ use slimfaas_registry::pod::{Pod, PodState};
 use slimfaas_store::state::jobs::command::{JobCommand, JobShare, NewRun};
 use slimfaas_store::state::queue::call::{CallOptions, IdempotencyKey, ResultRetention};
 use slimfaas_store::state::queue::command::{Command, Enqueue, QueueQuota};
-use slimfaas_store::state::queue::request::{LogPosition, Policy};
+use slimfaas_store::state::queue::request::LogPosition;
 
 use crate::rng::SharedRng;
 
@@ -29,7 +29,9 @@ use crate::rng::SharedRng;
 pub const JOB: &str = "report";
 
 /// Names of the functions. The last one's queued requests are occasionally deleted in bulk.
-pub const FUNCTIONS: [&str; 3] = ["a", "b", BULK_TARGET];
+pub const FUNCTIONS: [&str; 4] = ["a", "b", EVICTING, BULK_TARGET];
+/// The only function with `WhenFull: DropOldest`.
+const EVICTING: &str = "lossy";
 /// The only function that bulk deletions and bulk replays target.
 const BULK_TARGET: &str = "scratch";
 
@@ -43,39 +45,17 @@ const RETENTION_MS: RangeInclusive<u64> = 500..=5000;
 /// Bytes of a function's queue in a small store. About eight calls fill it.
 const SMALL_QUEUE_BYTES: u64 = 12 << 10;
 
-/// A sender of requests.
+/// A sender of requests, by the last byte of its address.
 #[derive(Clone, Copy)]
-pub struct Sender {
-    /// The last byte of its address.
-    host: u8,
-    /// The setting of its calls. In production it belongs to the function, but a mix shows whether
-    /// a client evicts the data of another.
-    when_full: WhenFull,
-}
-
-impl Sender {
-    pub const fn rejecting(host: u8) -> Self {
-        Self {
-            host,
-            when_full: WhenFull::Reject,
-        }
-    }
-
-    const fn dropping(host: u8) -> Self {
-        Self {
-            host,
-            when_full: WhenFull::DropOldest,
-        }
-    }
-}
+pub struct Sender(pub u8);
 
 /// The senders of plain calls with their weights. The first two also send durable calls.
 const SENDERS: &[(u32, Sender)] = &[
-    (5, Sender::rejecting(1)),
-    (3, Sender::dropping(2)),
-    (1, Sender::rejecting(3)),
-    (1, Sender::dropping(4)),
-    (1, Sender::rejecting(5)),
+    (5, Sender(1)),
+    (3, Sender(2)),
+    (1, Sender(3)),
+    (1, Sender(4)),
+    (1, Sender(5)),
 ];
 
 /// The effect of an operation, as the oracle needs to know it.
@@ -85,6 +65,8 @@ pub enum OperationKind {
         number: u64,
         /// Whether bulk deletions and bulk replays may affect the request.
         is_bulk_target: bool,
+        /// Number of retries of its function.
+        retries: usize,
     },
     Callback {
         succeeded: bool,
@@ -116,8 +98,8 @@ pub struct Workload {
     /// Operations per second.
     pub rate: f64,
     count: u64,
-    /// The time for which each function's retry budget postpones retries; zero if it is off.
-    postponements_ms: BTreeMap<FunctionId, u64>,
+    /// The settings of each function, without its concurrency.
+    pub specs: BTreeMap<FunctionId, FunctionSpec>,
     /// Recent requests, for further operations.
     recent: Vec<Operation>,
     recent_runs: Vec<RunId>,
@@ -168,17 +150,16 @@ const KIND_WEIGHTS: &[(u32, Kind)] = &[
 
 impl Workload {
     pub fn new(rng: SharedRng) -> Self {
-        let postponements = [(1, 0), (1, 2000), (2, millis(POSTPONEMENT_DEFAULT))];
-        let postponements_ms = FUNCTIONS
+        let specs = FUNCTIONS
             .into_iter()
-            .map(|name| (id(name), rng.weighted(&postponements)))
+            .map(|name| (id(name), draw_spec(&rng, name)))
             .collect();
 
         Self {
             rng,
             rate: 0.0,
             count: 0,
-            postponements_ms,
+            specs,
             recent: Vec::new(),
             recent_runs: Vec::new(),
             recent_durable: Vec::new(),
@@ -339,16 +320,7 @@ impl Workload {
         let entropy = self.rng.sample(|rng| rng.r#gen());
         let request_id = RequestId::new(number, entropy);
 
-        let retries = self.rng.weighted(RETRY_COUNT_WEIGHTS);
-        let policy = Policy {
-            timeout_ms: self.rng.within(ATTEMPT_TIMEOUT_MS),
-            retry_delays_ms: (0..retries)
-                .map(|_| self.rng.within(RETRY_DELAY_MS))
-                .collect(),
-            retry_statuses: vec![429, 500, 502, 503, 504],
-            postponement_ms: self.postponements_ms[&function],
-            when_full: sender.when_full,
-        };
+        let retries = self.specs[&function].async_calls.retry_delays.len();
 
         let body = QueuedBody::Inline(body_of(number));
         let request = PayloadHead::new("POST", &format!("/{number}"), &[]).with_body(&body);
@@ -356,16 +328,16 @@ impl Workload {
         let enqueue = Enqueue {
             id: request_id,
             function,
-            policy,
             request,
             position: LogPosition::default(),
             body_file: None,
-            client: ClientId::of([10, 0, 0, sender.host].into()),
+            client: ClientId::of([10, 0, 0, sender.0].into()),
         };
 
         let kind = OperationKind::Enqueue {
             number,
             is_bulk_target,
+            retries,
         };
         self.new_operation(request_id, kind, Command::Enqueue(enqueue))
     }
@@ -389,6 +361,7 @@ impl Workload {
                 total_bytes: 1 << 20,
                 turns_of: ClientId::Gateway,
             },
+            callback: None,
         };
         self.new_operation(
             NO_REQUEST,
@@ -413,8 +386,35 @@ impl Workload {
     }
 
     fn function(&self) -> FunctionId {
-        let weights = [(4, FUNCTIONS[0]), (3, FUNCTIONS[1]), (1, FUNCTIONS[2])];
+        let weights = [
+            (4, FUNCTIONS[0]),
+            (3, FUNCTIONS[1]),
+            (2, EVICTING),
+            (1, BULK_TARGET),
+        ];
         id(self.rng.weighted(&weights))
+    }
+}
+
+fn draw_spec(rng: &SharedRng, name: &str) -> FunctionSpec {
+    let retries = rng.weighted(RETRY_COUNT_WEIGHTS);
+    let postponements_ms = [(1, 0), (1, 2000), (2, millis(POSTPONEMENT_DEFAULT))];
+
+    let mut spec = FunctionSpec::default();
+    spec.async_calls.http_timeout = Duration::from_millis(rng.within(ATTEMPT_TIMEOUT_MS));
+    spec.async_calls.retry_delays = (0..retries)
+        .map(|_| Duration::from_millis(rng.within(RETRY_DELAY_MS)))
+        .collect();
+    spec.async_options.postponement = Duration::from_millis(rng.weighted(&postponements_ms));
+    spec.async_options.when_full = when_full(&id(name));
+    spec
+}
+
+pub fn when_full(function: &FunctionId) -> WhenFull {
+    if &*function.name == EVICTING {
+        WhenFull::DropOldest
+    } else {
+        WhenFull::Reject
     }
 }
 
@@ -470,7 +470,7 @@ fn pod(function: &str, number: u64) -> Pod {
 }
 
 /// Describes a function with `replicas` replicas of `per_pod` slots each.
-pub fn report(name: &str, replicas: u64, per_pod: u32) -> FunctionReport {
+pub fn report(name: &str, spec: &FunctionSpec, replicas: u64, per_pod: u32) -> FunctionReport {
     let concurrency = ConcurrencyLimits {
         per_pod: Some(per_pod),
         ..ConcurrencyLimits::default()
@@ -482,7 +482,7 @@ pub fn report(name: &str, replicas: u64, per_pod: u32) -> FunctionReport {
         created: 0,
         spec: Arc::new(FunctionSpec {
             concurrency,
-            ..FunctionSpec::default()
+            ..spec.clone()
         }),
         problems: Arc::new([]),
         image: None,

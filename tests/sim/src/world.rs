@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use slimfaas_model::net::peer::{DesiredNodes, Peer};
+use slimfaas_model::spec::WhenFull;
 use slimfaas_store::Entropy;
 use slimfaas_store::state::jobs::plan::RunPhase;
 use slimfaas_store::state::queue::command::Command;
@@ -310,12 +311,16 @@ impl World {
     fn send_report(&self, name: &str, function: &str) {
         let Some(node) = self.node(name) else { return };
         let Capacity { replicas, per_pod } = self.capacities[function];
-        let mut report = workload::report(function, replicas, per_pod);
-        if self.planted == Some(Planted::Slowdown) {
-            let spec = Arc::make_mut(&mut report.spec);
-            spec.async_options.request_interval = Some(SLOWDOWN_INTERVAL);
+        let mut spec = self.workload.specs[&workload::id(function)].clone();
+        match self.planted {
+            Some(Planted::Slowdown) => {
+                spec.async_options.request_interval = Some(SLOWDOWN_INTERVAL)
+            }
+            Some(Planted::UnwantedEviction) => spec.async_options.when_full = WhenFull::DropOldest,
+            _ => {}
         }
-        node.registry.put(report);
+        node.registry
+            .put(workload::report(function, &spec, replicas, per_pod));
     }
 
     /// The running nodes, by name.

@@ -100,7 +100,7 @@ impl BudgetHistory {
             return;
         };
         for command in batches.into_iter().flat_map(|batch| batch.commands) {
-            if let Command::Capacity {
+            if let Command::Configure {
                 function, slots, ..
             } = command
             {

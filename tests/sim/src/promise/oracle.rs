@@ -191,10 +191,7 @@ impl PromiseOracle {
         }
 
         self.count("dropped bodies");
-        let needed_bytes: u64 = store
-            .queues()
-            .map(|queue| queue.held.unread_results.bytes + queue.held.callbacks.bytes)
-            .sum();
+        let needed_bytes: u64 = store.queues().map(|queue| queue.held.responses.bytes).sum();
         // The bound is generous, so that the oracle need not repeat the arithmetic of shares.
         if needed_bytes + bytes < quota.function_bytes / 8 {
             let problem = format!("{id} loses {bytes} bytes, while only {needed_bytes} are unread");

@@ -31,8 +31,8 @@ impl QueueBug {
             ) if response.body.bytes() > 8 * MIB => {
                 *end = AttemptEnd::Returned;
             }
-            (Self::StaleTimeout, Command::Enqueue(enqueue)) => {
-                enqueue.policy.timeout_ms = SHORT_TIMEOUT_MS;
+            (Self::StaleTimeout, Command::Configure { policy, .. }) => {
+                policy.timeout_ms = SHORT_TIMEOUT_MS;
             }
             _ => {}
         }

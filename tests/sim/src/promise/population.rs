@@ -49,6 +49,7 @@ fn default_policy() -> Policy {
         retry_statuses: vec![429, 500, 502, 503],
         postponement_ms: HOUR_MS,
         when_full: WhenFull::Reject,
+        ..Policy::default()
     }
 }
 
@@ -56,10 +57,7 @@ fn default_policy() -> Policy {
 pub(super) struct QueuedFunction {
     pub id: FunctionId,
     pub policy: Policy,
-    /// Zero if it keeps no results.
-    pub result_ttl_ms: u64,
     pub slots: u32,
-    pub interval_us: u64,
     /// It answers 202, and reports the end of its work.
     pub reports: bool,
     /// Probability that an attempt fails. The servers that receive its callbacks fail with it.
@@ -75,10 +73,11 @@ pub(super) fn functions(rng: &SharedRng) -> Vec<QueuedFunction> {
         let namespace = rng.weighted(&[(3, "shop"), (1, "lab")]);
         functions.push(QueuedFunction {
             id: FunctionId::new(namespace, &format!("f{number}")),
-            policy: default_policy(),
-            result_ttl_ms: rng.weighted(&[(4, DAY_MS), (1, 0)]),
+            policy: Policy {
+                result_ttl_ms: rng.weighted(&[(4, DAY_MS), (1, 0)]),
+                ..default_policy()
+            },
             slots: rng.weighted(&[(1, 1), (3, 10), (1, 40)]),
-            interval_us: 0,
             reports: rng.chance(0.15),
             failure_rate: 0.0,
             is_awake: false,
@@ -248,10 +247,10 @@ impl Producer {
             ..CallOptions::default()
         };
 
-        if function.result_ttl_ms > 0 && self.collection != Collection::Publisher {
+        if function.policy.result_ttl_ms > 0 && self.collection != Collection::Publisher {
             options.result = Some(ResultRetention {
                 secret: CallSecret { bytes: id.0 },
-                ttl_ms: function.result_ttl_ms,
+                ttl_ms: function.policy.result_ttl_ms,
             });
         }
         if rng.chance(self.mix.keyed) {
@@ -273,7 +272,6 @@ impl Producer {
         let enqueue = Enqueue {
             id,
             function: function.id.clone(),
-            policy: function.policy.clone(),
             request: Bytes::from_static(b"head"),
             position: LogPosition::default(),
             body_file: Some(body_file(self.request_bytes)),
@@ -299,7 +297,6 @@ impl Producer {
             id: call.number.callback_id(),
             queue,
             target,
-            policy: default_policy(),
             is_internal: true,
             context: Vec::new(),
         })

@@ -419,10 +419,10 @@ impl QueueWorld {
     /// Tells the store of a function's replicas and settings, as the leader does.
     fn configure(&mut self, index: usize) -> Verdict {
         let function = &self.functions[index];
-        self.propose(Command::Capacity {
+        self.propose(Command::Configure {
             function: function.id.clone(),
             slots: if function.is_awake { function.slots } else { 0 },
-            interval_us: function.interval_us,
+            policy: function.policy.clone(),
         })
     }
 
@@ -566,14 +566,14 @@ impl QueueWorld {
             }
             QueueFault::Capacity => {
                 function.slots = rng.weighted(&[(1, 1), (1, 4), (1, 40)]);
-                function.interval_us = rng.weighted(&[(2, 0), (1, 500_000)]);
+                function.policy.interval_us = rng.weighted(&[(2, 0), (1, 500_000)]);
                 self.configure(index)
             }
             QueueFault::Retention => {
-                function.result_ttl_ms = rng.weighted(&[(1, 0), (1, 5000), (3, DAY_MS)]);
+                function.policy.result_ttl_ms = rng.weighted(&[(1, 0), (1, 5000), (3, DAY_MS)]);
                 function.policy.when_full =
                     rng.weighted(&[(1, WhenFull::Reject), (1, WhenFull::DropOldest)]);
-                self.oracle.may_discard |= function.result_ttl_ms < DAY_MS
+                self.oracle.may_discard |= function.policy.result_ttl_ms < DAY_MS
                     || function.policy.when_full == WhenFull::DropOldest;
                 self.configure(index)
             }

@@ -10,7 +10,6 @@ use slimfaas_sim::disk::Crash;
 use slimfaas_sim::trace::Trace;
 use slimfaas_sim::world::{DiskFate, World};
 use slimfaas_store::Store;
-use slimfaas_store::state::queue::command::Command;
 use slimfaas_store::state::queue::request::{PeerRun, RequestPhase};
 use slimfaas_store::status::ProblemKind;
 
@@ -28,10 +27,6 @@ const REQUEST_EVERY_MS: u64 = 250;
 fn send_request(world: &mut World) -> RequestId {
     let mut operation = world.workload.enqueue();
     operation.timeout = Duration::from_secs(10);
-    if let Command::Enqueue(enqueue) = &mut operation.command {
-        // No attempt is reassigned merely because it has timed out.
-        enqueue.policy.timeout_ms = 100 * DEADLINE_MS;
-    }
 
     let id = operation.request_id;
     world.propose(operation);
@@ -58,6 +53,10 @@ impl LoadedCluster {
     fn start(seed: u64, case: impl std::fmt::Debug) -> Self {
         let mut world = World::new(seed, None, Trace::default());
         world.size = 3;
+        for spec in world.workload.specs.values_mut() {
+            // No attempt is reassigned merely because it has timed out.
+            spec.async_calls.http_timeout = Duration::from_millis(100 * DEADLINE_MS);
+        }
         world.end_faults();
         let mut cluster = Self {
             names: world.running(),

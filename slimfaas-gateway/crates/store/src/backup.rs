@@ -12,7 +12,7 @@ use crate::state::inventory::Inventory;
 
 const MAGIC: &[u8; 16] = b"SlimFaas backup\n";
 
-const FORMAT: u8 = 3;
+const FORMAT: u8 = 4;
 
 /// Maximum size of a record, several times that of the largest log entry. It bounds the memory for
 /// a corrupt length.
@@ -353,7 +353,7 @@ mod tests {
         for (bytes, expected) in [
             (b"Error from server (NotFound)".to_vec(), "not a backup"),
             (b"short".to_vec(), "not a backup"),
-            ([&MAGIC[..], &[FORMAT + 1]].concat(), "has format 4"),
+            ([&MAGIC[..], &[FORMAT + 1]].concat(), "has format 5"),
             (without_records.concat(), "is corrupt"),
             (whole.repeat(2), "is corrupt"),
             (

@@ -494,6 +494,18 @@ fn new_run(id: RunId, name: &str, job_max: u32, total_max: u32) -> NewRun {
     }
 }
 
+fn run_with_callback(id: RunId) -> JobCommand {
+    let mut run = new_run(id, "c", 99, 99);
+    run.callback = Some(Box::new(CallbackTarget {
+        id: RequestId(id.0),
+        queue: function("runs"),
+        target: "/done".to_owned(),
+        is_internal: false,
+        context: Vec::new(),
+    }));
+    JobCommand::Run(run)
+}
+
 fn start_run(id: RunId) -> JobCommand {
     JobCommand::Start { id, concurrency: 1 }
 }
@@ -519,7 +531,7 @@ fn run_limits(log: &mut ScenarioLog) {
 /// Applies each command in each phase of a run.
 fn run_phases(log: &mut ScenarioLog) {
     let commands: [fn(RunId) -> JobCommand; 8] = [
-        |id| JobCommand::Run(new_run(id, "c", 99, 99)),
+        run_with_callback,
         |id| JobCommand::Start {
             id,
             concurrency: 99,

@@ -318,7 +318,7 @@ spec:
               {{ $value | humanizeDuration }}.
             runbook: Check the time synchronization of the nodes, and see docs/operations/operations.md#wrong-clocks.
         - alert: SlimFaasQueueNearlyFull
-          expr: max by (namespace) (slimfaas_store_queued_bytes / slimfaas_store_quota_bytes) > 0.8
+          expr: max by (namespace) (slimfaas_store_queued_bytes / slimfaas_store_quota_bytes) > 0.7
           for: 10m
           labels: {severity: warning}
           annotations:

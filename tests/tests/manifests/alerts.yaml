@@ -209,9 +209,9 @@ tests:
       - {series: 'slimfaas_store_clock_offset_seconds{namespace="corrected", pod="slimfaas-0"}', values: -7200x21}
 
       # SlimFaasQueueNearlyFull
-      - {series: 'slimfaas_store_queued_bytes{namespace="ill"}', values: 81x21}
+      - {series: 'slimfaas_store_queued_bytes{namespace="ill"}', values: 71x21}
       - {series: 'slimfaas_store_quota_bytes{namespace="ill"}', values: 100x21}
-      - {series: 'slimfaas_store_queued_bytes{namespace="well"}', values: 79x21}
+      - {series: 'slimfaas_store_queued_bytes{namespace="well"}', values: 69x21}
       - {series: 'slimfaas_store_quota_bytes{namespace="well"}', values: 100x21}
 
       # SlimFaasGatewaySilent: for long, and for a minute.

@@ -613,10 +613,6 @@ pub(super) fn upload_memory(memory_bytes: u64) -> u64 {
 }
 
 /// A request that was not rejected before its proposal.
-#[expect(
-    clippy::large_enum_variant,
-    reason = "nearly every value is the large variant, and a box would cost each call an allocation"
-)]
 enum Admission {
     /// The queue has room for this call.
     New(NewCall),

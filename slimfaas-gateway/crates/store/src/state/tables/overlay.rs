@@ -90,8 +90,8 @@ impl<T: TableReader> Tables for OverlayTables<'_, T> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::MemoryTables;
     use super::*;
+    use crate::test_util::tables::MemoryTables;
 
     #[test]
     fn merges_changes_into_the_rows_of_its_base() {

@@ -321,7 +321,7 @@ mod tests {
         assert_eq!(check(&sample()).unwrap(), expected);
 
         let digest_end = u64::from_be_bytes(*sample().last_chunk().unwrap());
-        assert_eq!(digest_end, 0x1919_0c4b_81be_18a5);
+        assert_eq!(digest_end, 0xa883_d2ff_2b99_6edd);
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //!
 //! The rules are those of the queue: the first retry is free, and for an hour each further one
 //! needs the binding's retry budget. A postponed record fills its partition's window, so its
-//! retries end if it fails again while others succeed. The function's queue then takes over.
+//! retries count while other records succeed. After the last, the function's queue takes over.
 
 use std::time::Duration;
 
@@ -65,12 +65,11 @@ impl RecordRetries {
         };
 
         let is_excused = asks_to_wait && now < postponement_end;
-        if !is_excused && !self.was_postponed {
+        let others_succeed = successes > std::mem::replace(&mut self.successes, successes);
+        if !is_excused && (!self.was_postponed || others_succeed) {
             self.counted_failures += 1;
         }
-        let others_succeed = successes > std::mem::replace(&mut self.successes, successes);
-        let is_poison = !is_excused && self.was_postponed && others_succeed;
-        if is_poison || self.counted_failures > RETRIES {
+        if self.counted_failures > RETRIES {
             return None;
         }
 
@@ -149,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_postponed_record_gives_way_if_it_fails_while_others_succeed() {
+    fn postponed_retries_count_while_others_succeed() {
         for (failure, is_retried) in [
             (Failure::Error, false),
             (Failure::Unavailable, true),
@@ -160,7 +159,14 @@ mod tests {
             retries.was_postponed = true;
             assert!(retries.record_failure(failure, 7, Tick(0)).is_some());
 
-            let next = retries.record_failure(failure, 8, Tick(0));
+            for successes in 8..12 {
+                assert!(
+                    retries
+                        .record_failure(failure, successes, Tick(0))
+                        .is_some()
+                );
+            }
+            let next = retries.record_failure(failure, 12, Tick(0));
             assert_eq!(next.is_some(), is_retried, "{failure:?}");
         }
     }

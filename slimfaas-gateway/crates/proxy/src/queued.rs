@@ -15,7 +15,7 @@ mod options;
 mod proof;
 mod result_callback;
 
-pub use self::applied::{AppliedOptions, reject_deferral};
+pub use self::applied::{AppliedOptions, reject_delay};
 pub use self::completion::Reporter;
 pub use self::deliver::{Content, Delivered, Deliveries, Delivery};
 pub use self::enqueue::{

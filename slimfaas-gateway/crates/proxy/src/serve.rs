@@ -260,9 +260,6 @@ async fn authorize<'a>(
         // The preflight request of an asynchronous call is never stored.
         Route::Function(call) | Route::Async(call) => {
             let authorized = authorize_call(connection, &call, head).await?;
-            if connection.service.is_none() {
-                applied::reject_deferral(&head.headers)?;
-            }
             Ok(AuthorizedRoute::Call(authorized, call))
         }
         Route::Completion(report) => {

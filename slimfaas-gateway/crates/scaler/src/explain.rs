@@ -204,7 +204,8 @@ impl ExplainInput<'_> {
     /// Returns the most urgent problem, if any. Only a minor one is followed by `state_text`.
     fn alert(&self, state_text: &str) -> Option<Alert> {
         if let Some(urgent) = self.urgent_alert() {
-            let text = format!("{}{}", urgent.text, self.and_waiting());
+            let waits = self.queue.describe_waits();
+            let text = format!("{}{}{waits}", urgent.text, self.and_waiting());
             return Some(Alert::new(urgent.concern, text));
         }
 

@@ -34,21 +34,21 @@ fn no_route_ignores_a_header_in_silence() -> Result<()> {
     let dir = Scratch::new("store")?;
     let gateway = start(&Backend::start(sized)?, &dir)?;
 
-    for (target, [key, deferral, callback]) in [
-        ("/async-function/f", [Applied, Applied, Applied]),
-        ("/async-function/plain", [Named, Rejected, Named]),
-        ("/function/f/", [Named, Rejected, Named]),
-        ("/publish-event/stored", [Applied, Applied, Named]),
-        ("/publish-event/mixed", [Named, Named, Named]),
-        ("/publish-event/broadcast", [Named, Rejected, Named]),
-        ("/async-function-callback/f/7/success", [Named; 3]),
-        ("/wake-function/f", [Named; 3]),
+    for (target, [key, delay, ordering, callback]) in [
+        ("/async-function/f", [Applied; 4]),
+        ("/async-function/plain", [Named, Rejected, Rejected, Named]),
+        ("/function/f/", [Named; 4]),
+        ("/publish-event/stored", [Applied, Applied, Applied, Named]),
+        ("/publish-event/mixed", [Named; 4]),
+        ("/publish-event/broadcast", [Named, Rejected, Named, Named]),
+        ("/async-function-callback/f/7/success", [Named; 4]),
+        ("/wake-function/f", [Named; 4]),
     ] {
         for (name, value, expected) in [
             ("idempotency-key", "k", key),
-            ("slimfaas-delay", "1", deferral),
-            ("slimfaas-not-before", "2020-01-01T00:00:00Z", deferral),
-            ("slimfaas-ordering-key", "k", deferral),
+            ("slimfaas-delay", "1", delay),
+            ("slimfaas-not-before", "2020-01-01T00:00:00Z", delay),
+            ("slimfaas-ordering-key", "k", ordering),
             ("x-callback-url", "/function/plain", callback),
             ("slimfaas-dealy", "1", Named),
             ("slimfaas-try-number", "1", Named),

@@ -22,7 +22,7 @@ use slimfaas_proxy::router::allow;
 use slimfaas_proxy::{ApiRequest, FunctionCors, visibility};
 use slimfaas_registry::view::View;
 use slimfaas_store::state::queue::call::{CallOutcome, CallResult, DropReason, ResponseContent};
-use slimfaas_store::state::queue::command::{Command, Reply};
+use slimfaas_store::state::queue::command::Command;
 use slimfaas_store::state::queue::request::QueuedRequest;
 use slimfaas_store::{CallRecord, ResultWatch, Store};
 
@@ -44,9 +44,6 @@ const REREAD_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Maximum wait for a majority. Longer than an election.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Maximum wait for the log to record that a result was read. No client waits for that.
-const MARK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A result may be a function's page, which must not be cached, run in the gateway's origin, or
 /// pass on its secret URL.
@@ -130,11 +127,11 @@ pub(super) async fn handle(
             match stored_response(api, result).await {
                 Ok(response) if is_first_read => {
                     let store = store.clone();
-                    response.map(|body| body.after_last_byte(length, move || mark_read(&store, id)))
+                    response.map(|body| body.after_last_byte(length, move || store.mark_read(id)))
                 }
                 // The caller has learned all that there is.
                 Err(gone @ Rejection::NoResult(_)) if is_first_read => {
-                    mark_read(store, id);
+                    store.mark_read(id);
                     gone.into_response()
                 }
                 response => response.unwrap_or_else(Rejection::into_response),
@@ -339,32 +336,15 @@ fn may_wait(request: &ApiRequest<'_>, deadline: Instant) -> bool {
 }
 
 async fn cancel(store: &Store, id: RequestId, secret: CallSecret) -> Result<CallRecord, Rejection> {
-    let reply = store.propose(Command::Cancel(id), QUORUM_TIMEOUT).await;
-
-    // The callback that reports the cancellation needs room.
-    if let Reply::Refused(limit) = reply.map_err(store_rejection)? {
-        let limit = limit.as_str();
-        return Err(Rejection::QueueFull { limit });
-    }
+    store
+        .propose(Command::Cancel(id), QUORUM_TIMEOUT)
+        .await
+        .map_err(store_rejection)?;
 
     match find(store, id, secret).await? {
         CallRecord::Queued(_) => Err(Rejection::QueueUnavailable),
         ended @ CallRecord::Ended(_) => Ok(ended),
     }
-}
-
-/// Lets a result make room for others. If that fails, it stays until it expires or is read again.
-#[expect(
-    clippy::disallowed_methods,
-    reason = "the task outlives its response; the store bounds its proposals"
-)]
-fn mark_read(store: &Store, id: RequestId) {
-    let store = store.clone();
-    tokio::spawn(async move {
-        if let Err(error) = store.propose(Command::ResultRead(id), MARK_TIMEOUT).await {
-            tracing::debug!(%error, request = %id, "failed to mark a result as read");
-        }
-    });
 }
 
 /// Returns the function's response.

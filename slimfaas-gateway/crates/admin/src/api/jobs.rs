@@ -30,8 +30,7 @@ use slimfaas_proxy::body::Body;
 use slimfaas_proxy::budget::{Grant, Revocation};
 use slimfaas_proxy::headers::IDEMPOTENT_REPLAYED;
 use slimfaas_proxy::queued::{
-    AppliedOptions, CallHeaders, KeyScope, RequestedCallback, ScopedKey, header_list,
-    reject_deferral,
+    AppliedOptions, CallHeaders, KeyScope, RequestedCallback, ScopedKey, header_list, reject_delay,
 };
 use slimfaas_proxy::rejection::{Rejection, Untrusted};
 use slimfaas_proxy::router::allow;
@@ -356,7 +355,7 @@ impl<'a> JobHandler<'a> {
         }
 
         let head = request.head;
-        reject_deferral(&head.headers)?;
+        reject_delay(&head.headers)?;
         let headers = header_list(&head.headers);
         let options = CallHeaders::parse(&headers, OPTIONS, &AsyncOptions::default(), clock::utc)?;
         let callback = match (&options.callback, kind) {

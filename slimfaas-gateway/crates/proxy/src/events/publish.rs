@@ -30,7 +30,7 @@ use crate::client::request_body::ClientBody;
 use crate::client::shares::Destination;
 use crate::context::connection::{Connection, IDENTIFY_INTERVAL, IDENTIFY_TIMEOUT};
 use crate::context::trace::{self, Trace};
-use crate::queued::{AppliedOptions, Intake, reject_deferral};
+use crate::queued::{AppliedOptions, Intake, reject_delay};
 use crate::rejection::Rejection;
 use crate::response::body::Body;
 use crate::response::outcome::RequestOutcome;
@@ -247,7 +247,7 @@ async fn publish(
         &call.path,
     )?;
     if subscribers.stored.is_empty() {
-        reject_deferral(&head.headers)?;
+        reject_delay(&head.headers)?;
     }
 
     let memory = events.reserve(&head, &received.payload, subscribers.deliveries())?;

@@ -1,8 +1,8 @@
 //! Decides which options in a request's headers each route applies. Pure.
 //!
-//! No option is ignored in silence. A route that starts work rejects a delay or an ordering key that it
-//! cannot apply, since the work would start too early. Every other header of the gateway that had no
-//! effect is named in the response. It is not rejected, since it may be meant for the function.
+//! No option is ignored in silence. An event or a job rejects a delay that it cannot apply, since the
+//! work would start too early. Every other header of the gateway that had no effect is named in the
+//! response. It is not rejected, since it may be meant for the function, or be passed on by one.
 
 use http::{HeaderMap, HeaderName, Response};
 use slimfaas_model::spec::{FunctionSpec, IdempotencyScope};
@@ -62,17 +62,14 @@ impl AppliedOptions {
     }
 }
 
-/// Checks a request whose work starts without a queue's delays and ordering.
+/// Checks a request whose work starts without a queue's delays.
 ///
 /// # Errors
 ///
 /// Rejects a request that asks for a later start.
-pub fn reject_deferral(headers: &HeaderMap) -> Result<(), Rejection> {
+pub fn reject_delay(headers: &HeaderMap) -> Result<(), Rejection> {
     for name in headers.keys() {
-        if matches!(
-            name.as_str(),
-            "slimfaas-delay" | "slimfaas-not-before" | "slimfaas-ordering-key"
-        ) {
+        if matches!(name.as_str(), "slimfaas-delay" | "slimfaas-not-before") {
             return Err(Rejection::Invalid(format!(
                 "{name} applies only to asynchronous calls, and to events with a subscription \
                  Stored:EVENT"

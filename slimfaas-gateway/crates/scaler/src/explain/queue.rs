@@ -50,8 +50,8 @@ fn cause_and_remedy(reason: WaitReason) -> &'static str {
             "for the retry budget, because calls keep failing; repair the function"
         }
         WaitReason::UnreadResults => {
-            "because unread results fill a client's share; read them, or set WhenFull to \
-             DropOldest. `slimfaas queue clients` names the client"
+            "because unread results fill a client's share; read them, replay their dead \
+             callbacks, or set WhenFull to DropOldest. `slimfaas queue clients` names the client"
         }
         WaitReason::Paused => "because the queue is paused; run `slimfaas queue resume`",
         WaitReason::NoReplica => "for a replica that takes calls",

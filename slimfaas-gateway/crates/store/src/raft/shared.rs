@@ -176,6 +176,8 @@ pub(super) struct Completions {
     pub(super) succeeded: Mutex<VecDeque<RequestRecord>>,
     /// Calls whose result a long poll awaits.
     pub(super) watchers: Mutex<BTreeMap<RequestId, watch::Sender<()>>>,
+    /// Results that were read, and are not marked as such yet.
+    pub(super) reads: Mutex<BTreeSet<RequestId>>,
 }
 
 /// Properties of the state, as of the last applied entry.

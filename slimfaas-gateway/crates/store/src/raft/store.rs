@@ -47,6 +47,10 @@ const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// by default.
 const TRY_READ_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Maximum number of results for which [`Store::mark_read`] waits for the log, and its timeout.
+const MARKS_MAX: usize = 4096;
+const MARK_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// Handle to the store: proposes commands, reads the state, and serves peers.
 #[derive(Clone)]
 pub struct Store {
@@ -303,6 +307,28 @@ impl Store {
         } else {
             Err(StoreError::Unknown)
         }
+    }
+
+    /// Records in the background that a result has reached its caller, so that it makes room for
+    /// others. If that fails, the result stays until it expires or is read again.
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "the task outlives a response, and `MARKS_MAX` bounds such tasks"
+    )]
+    pub fn mark_read(&self, id: RequestId) {
+        let mut reads = self.shared().completions.reads.lock();
+        if reads.len() >= MARKS_MAX || !reads.insert(id) {
+            return;
+        }
+        drop(reads);
+
+        let store = self.clone();
+        tokio::spawn(async move {
+            if let Err(error) = store.propose(Command::ResultRead(id), MARK_TIMEOUT).await {
+                tracing::debug!(%error, request = %id, "failed to mark a result as read");
+            }
+            store.shared().completions.reads.lock().remove(&id);
+        });
     }
 
     /// Returns the cluster version, as this node has applied the log.

@@ -163,9 +163,21 @@ impl StoreUsage {
     /// Returns whether the client's responses take over half of its share, so that its first
     /// attempts must wait. The other half is for the calls that have started.
     pub(super) fn has_too_many_responses(&self, limits: &QueueQuota) -> bool {
-        let held_bytes = self.client.responses.bytes;
-        held_bytes > queue_bytes(limits) / QUEUE_BYTES_PER_GUARANTEED_BYTE
-            && self.limit_reached(limits, held_bytes).is_some()
+        let guaranteed = queue_bytes(limits) / QUEUE_BYTES_PER_GUARANTEED_BYTE;
+        let here = self.client.responses.bytes;
+        let everywhere = here + self.elsewhere.responses.bytes;
+
+        (here > guaranteed && self.limit_reached(limits, here).is_some())
+            || (everywhere > guaranteed && self.exceeds_store_share(limits, everywhere))
+    }
+
+    /// Returns whether a further item of `bytes` would exceed the client's share of all queues.
+    pub(super) fn exceeds_store_share(&self, limits: &QueueQuota, bytes: u64) -> bool {
+        AmountUnit::ALL.into_iter().any(|unit| {
+            let amount = unit.of(Amount::item(bytes));
+            let mut shares = self.shares(limits, unit).into_iter();
+            shares.any(|(limit, share)| limit == Limit::ClientStoreShare && !share.admits(amount))
+        })
     }
 
     /// Returns how much is used of the fullest share among `chosen`, from 0 to about 1.

@@ -208,8 +208,12 @@ impl QueuedRequest {
 
     /// Returns whether an earlier attempt got a 202, and its report may still arrive.
     pub(super) fn is_report_overdue(&self) -> bool {
+        self.last_overdue_report().is_some()
+    }
+
+    fn last_overdue_report(&self) -> Option<usize> {
         let mut attempts = self.history.iter();
-        attempts.any(|attempt| attempt.end == AttemptEnd::ReportTimedOut)
+        attempts.rposition(|attempt| attempt.end == AttemptEnd::ReportTimedOut)
     }
 
     pub(super) fn flow(&self) -> FlowId {
@@ -255,7 +259,9 @@ impl QueuedRequest {
 
     pub(crate) fn record_attempt(&mut self, attempt: AttemptRecord) {
         if self.history.len() >= ATTEMPTS_KEPT {
-            self.history.remove(0);
+            // The last overdue report stays, since its late success must still end the request.
+            let overdue = self.last_overdue_report();
+            self.history.remove(usize::from(overdue == Some(0)));
         }
         self.history.push(attempt);
     }
@@ -283,6 +289,24 @@ mod tests {
 
         assert_eq!(queued.history.len(), ATTEMPTS_KEPT);
         assert_eq!(queued.history[0].end, AttemptEnd::Status(1));
+    }
+
+    #[test]
+    fn a_report_stays_overdue_after_any_number_of_attempts() {
+        let mut queued = QueuedRequest::default();
+        let busy = std::iter::repeat_n(AttemptEnd::Status(429), 2 * ATTEMPTS_KEPT);
+        for end in [AttemptEnd::ReportTimedOut].into_iter().chain(busy) {
+            queued.record_attempt(AttemptRecord {
+                try_number: 1,
+                node: 7,
+                started_ms: 1,
+                ended_ms: 2,
+                end,
+            });
+        }
+
+        assert_eq!(queued.history.len(), ATTEMPTS_KEPT);
+        assert!(queued.is_report_overdue());
     }
 
     #[test]

@@ -71,6 +71,9 @@ impl Queue {
 
         let bytes = call_bytes(&call.enqueue, call.options.as_deref());
         let account = QueueAccount::of_call(&call.enqueue, Amount::default());
+        if self.has_full_callback_account(txn.tables, &call)? {
+            return self.refuse(account, Reply::Refused(Limit::ClientStoreShare));
+        }
         if let Some(limit) = self.make_room(txn, account, bytes)? {
             return self.refuse(account, Reply::Refused(limit));
         }
@@ -223,6 +226,27 @@ impl Queue {
                 return Ok(Some(limit));
             }
         }
+    }
+
+    /// Returns whether a call's callback would be charged to another client, whose share is full.
+    /// That is the case across namespaces, where the sender's own share would never fill.
+    fn has_full_callback_account(
+        &mut self,
+        tables: &impl TableReader,
+        call: &NewCall,
+    ) -> Result<bool> {
+        let NewCall { enqueue, options } = call;
+        let Some(callback) = options.as_ref().and_then(|all| all.callback.as_ref()) else {
+            return Ok(false);
+        };
+        let client = enqueue.client.passed_on(&enqueue.function, &callback.queue);
+        if client == enqueue.client {
+            return Ok(false);
+        }
+
+        let account = QueueAccount::new(Room::Calls, &callback.queue, client);
+        let usage = self.usage(tables, account)?;
+        Ok(usage.exceeds_store_share(&self.meta.limits, callback.to_row().len() as u64))
     }
 
     /// Returns the limit that the callback of a new run would exceed now. The room is not reserved,

@@ -925,3 +925,43 @@ proptest! {
         check_drains(&mut store.machine);
     }
 }
+
+#[test]
+fn callbacks_to_another_namespace_cannot_fill_the_senders_namespace() {
+    let mut store = Store::new(4 * MIB);
+    loop {
+        let enqueue = store.request(ATTACKER, "f", 0);
+        let id = enqueue.id;
+        let mut options = Box::new(store.options(id, "f", Call::CalledBack(0)));
+        options.callback.as_mut().unwrap().queue = function("blog/paused");
+        if store.propose(Command::Submit { enqueue, options }) != Reply::Done {
+            break;
+        }
+        store.propose(Command::Cancel(id));
+    }
+
+    assert!(store.send(HONEST, "g", 64 * KIB, Call::Keyed).is_ok());
+}
+
+#[test]
+fn unread_results_of_other_functions_make_calls_wait_instead_of_losing_their_bodies() {
+    let mut store = Store::new(256 * MIB);
+    let started: Vec<_> = (0..9)
+        .map(|_| {
+            store.configure("f", 10);
+            store.submit(HONEST, "f", 0, Call::Kept(0)).unwrap()
+        })
+        .collect();
+    for id in started {
+        store.answer(id, 200, 12 * MIB);
+    }
+
+    for name in ["g", "h"] {
+        store.send(HONEST, name, 0, Call::Kept(12 * MIB)).unwrap();
+    }
+
+    assert_eq!(
+        store.machine.of("h").waits(),
+        [(WaitReason::UnreadResults, 1)]
+    );
+}

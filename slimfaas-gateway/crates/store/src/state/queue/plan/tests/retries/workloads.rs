@@ -343,13 +343,14 @@ fn an_outage_interrupts_a_stream() {
     Workload::of(arrivals).check(outage(30..210, 0), model);
 }
 
+/// The interval of the probes starts anew after each dead letter, since no call is failing then.
 #[test]
 fn an_outage_of_a_quiet_function() {
     let model = Figures {
         good_calls_dead: 5,
-        success_secs: 107,
+        success_secs: 84,
         dead_letter_secs: 14,
-        attempts: 35,
+        attempts: 40,
     };
     let arrivals = stream(0..180_000, 20_000);
     Workload::of(arrivals).check(outage(0..180, 0), model);

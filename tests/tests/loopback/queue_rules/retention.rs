@@ -235,7 +235,12 @@ fn drop_oldest_evicts_only_the_oldest_finished_calls_of_the_same_client() -> Res
 fn calls_wait_until_their_client_reads_its_results() -> Result<()> {
     let backend = Backend::start(|_| ok(&"r".repeat(BODY_BYTES)))?;
     let dir = Scratch::new("store")?;
-    let gateway = start_small(&backend, &dir, &json!({"SlimFaas/ResultTtlSeconds": "600"}))?;
+    // Half of a share of this small queue has room for the responses of three attempts.
+    let annotations = json!({
+        "SlimFaas/ResultTtlSeconds": "600",
+        "SlimFaas/NumberParallelRequest": "2",
+    });
+    let gateway = start_small(&backend, &dir, &annotations)?;
 
     // The results are larger than two queues.
     let calls = Producer::connect(&gateway, 1)?.send_all("call", 60)?;

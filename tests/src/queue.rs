@@ -1,4 +1,4 @@
-//! Queues calls for the function `f` as one of several clients, and administers its queue.
+//! Queues calls for the function `app` as one of several clients, and administers its queue.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -31,9 +31,9 @@ pub fn annotations(default_async: &Value) -> Value {
     json!({"SlimFaas/Configuration": json!({"DefaultAsync": default_async}).to_string()})
 }
 
-/// A gateway with the function `f`.
+/// A gateway with the function `app`.
 pub fn fixed(backend: &Backend, dir: &Scratch, annotations: &Value) -> Result<Fixed<'static>> {
-    Ok(storing(dir)?.function("f", format!("http://{}", backend.address), annotations))
+    Ok(storing(dir)?.function("app", format!("http://{}", backend.address), annotations))
 }
 
 pub fn status(code: u16) -> Reply {
@@ -65,17 +65,17 @@ impl Producer {
         self.0.answer()
     }
 
-    /// Sends the call `/{key}` with that idempotency key to the function `f`.
+    /// Sends the call `/{key}` with that idempotency key to the function `app`.
     pub fn send_keyed(&mut self, key: &str, bytes: usize) -> Result<Answer> {
         let header = format!("Idempotency-Key: {key}\r\n");
-        self.post(&format!("/async-function/f/{key}"), &header, bytes)
+        self.post(&format!("/async-function/app/{key}"), &header, bytes)
     }
 
-    /// Queues the calls `{prefix}/0` to `{prefix}/{count - 1}` for the function `f`.
+    /// Queues the calls `{prefix}/0` to `{prefix}/{count - 1}` for the function `app`.
     pub fn send_all(&mut self, prefix: &str, count: usize) -> Result<Vec<Answer>> {
         let mut answers = Vec::new();
         for number in 0..count {
-            let answer = self.post(&format!("/async-function/f/{prefix}/{number}"), "", 0)?;
+            let answer = self.post(&format!("/async-function/app/{prefix}/{number}"), "", 0)?;
             ensure!(answer.status == 202, "{}", answer.text());
             answers.push(answer);
         }
@@ -142,9 +142,9 @@ impl QueueCounts {
         })
     }
 
-    /// Reads the queue of `f`.
+    /// Reads the queue of `app`.
     pub fn read(gateway: &Gateway) -> Result<Self> {
-        Self::parse(&administer(gateway.address, "GET", "f/queue")?)
+        Self::parse(&administer(gateway.address, "GET", "app/queue")?)
     }
 }
 
@@ -161,15 +161,15 @@ pub fn wait_for_queue(
     reached.with_context(|| format!("{:?}", QueueCounts::read(gateway)))
 }
 
-/// Waits until all calls of `f` have ended, and returns the number of its dead letters.
+/// Waits until all calls of `app` have ended, and returns the number of its dead letters.
 pub fn dead_letters_at_end(gateway: &Gateway) -> Result<usize> {
     Ok(wait_for_queue(gateway, "an empty queue", |queue| queue.unfinished == 0)?.dead)
 }
 
-/// Gives `f` other annotations. A fixed list of functions changes only with a restart.
+/// Gives `app` other annotations. A fixed list of functions changes only with a restart.
 pub fn reconfigure(gateway: &mut Gateway, backend: &Backend, annotations: &Value) -> Result<()> {
     let url = format!("http://{}", backend.address);
-    let functions = json!({"Functions": [{"Name": "f", "Url": url, "Annotations": annotations}]});
+    let functions = json!({"Functions": [{"Name": "app", "Url": url, "Annotations": annotations}]});
     gateway.restart_with("MOCK_KUBERNETES_FUNCTIONS", &functions.to_string())
 }
 

@@ -21,7 +21,7 @@ const FIRST_POD: u8 = 2;
 
 fn report_success(gateway: &Gateway, task: &Request) -> Result<()> {
     let id = task.header("slimfaas-element-id").context("an id")?;
-    let target = format!("/async-function-callback/f/{id}/success");
+    let target = format!("/async-function-callback/app/{id}/success");
     assert_eq!(
         Producer::connect(gateway, FIRST_POD)?
             .post(&target, "", 0)?
@@ -31,12 +31,12 @@ fn report_success(gateway: &Gateway, task: &Request) -> Result<()> {
     Ok(())
 }
 
-/// Deploys `f` with three pods, each of which accepts one task at a time.
+/// Deploys `app` with three pods, each of which accepts one task at a time.
 fn deploy(api: &ApiServer) -> Result<Vec<Backend>> {
     let mut pods = Vec::new();
     for host in FIRST_POD..FIRST_POD + 3 {
         let backend = Backend::start_at(([127, 0, 0, host], 0).into(), |_| status(202))?;
-        let mut pod = api_server::pod(&host.to_string(), "demo", "ReplicaSet", "f-1");
+        let mut pod = api_server::pod(&host.to_string(), "demo", "ReplicaSet", "app-1");
         pod["spec"]["containers"] =
             json!([{"name": "c", "ports": [{"containerPort": backend.address.port()}]}]);
         pod["status"]["podIP"] = json!(backend.address.ip());
@@ -53,7 +53,7 @@ fn deploy(api: &ApiServer) -> Result<Vec<Backend>> {
     let template =
         json!({"metadata": {"annotations": settings}, "spec": {"containers": [{"name": "c"}]}});
     let deployment = json!({
-        "metadata": {"name": "f", "namespace": "demo", "uid": "f"},
+        "metadata": {"name": "app", "namespace": "demo", "uid": "app"},
         "spec": {"replicas": 3, "selector": {}, "template": template},
     });
     api.add_object("deployments", deployment);
@@ -164,7 +164,7 @@ fn a_report_that_overtakes_its_202_leaves_no_slot_behind() -> Result<()> {
         let dir = Scratch::new("store")?;
         let gateway = fixed(&backend, &dir, &json!({}))?.start_ready()?;
 
-        Producer::connect(&gateway, 1)?.post("/async-function/f", headers, 0)?;
+        Producer::connect(&gateway, 1)?.post("/async-function/app", headers, 0)?;
         report_success(&gateway, &backend.wait_for_requests(1)?[0])?;
         may_respond.open();
 
@@ -190,6 +190,6 @@ fn the_kept_slots_of_a_pod_are_bounded_and_a_purge_frees_them() -> Result<()> {
         Ok((256..270).contains(&gateway.metric(HELD_SLOTS, &[])?))
     })?;
 
-    change(&gateway, "DELETE", "f/clients/127.0.0.1")?;
+    change(&gateway, "DELETE", "app/clients/127.0.0.1")?;
     gateway.wait_for_metric(HELD_SLOTS, &[], 0)
 }

@@ -21,7 +21,7 @@ const BEHIND: &str = "slimfaas_function_queue_oldest_ready_seconds";
 /// Far more than the buffers of a connection hold.
 const RESULT_BYTES: usize = 2 << 20;
 
-/// A gateway with the function `f`.
+/// A gateway with the function `app`.
 struct Stage {
     gateway: Gateway,
     backend: Backend,
@@ -51,7 +51,7 @@ impl Stage {
     }
 
     fn send_with(&self, headers: &str) -> Result<Answer> {
-        Producer::connect(&self.gateway, 1)?.post("/async-function/f", headers, 0)
+        Producer::connect(&self.gateway, 1)?.post("/async-function/app", headers, 0)
     }
 
     fn reconfigure(&mut self, settings: &Value) -> Result<()> {
@@ -60,7 +60,7 @@ impl Stage {
 
     fn reason(&self) -> Result<String> {
         let headers = format!("Host: h\r\nAuthorization: Bearer {TOKEN}\r\n");
-        let head = format!("GET /status-function/f/history HTTP/1.1\r\n{headers}\r\n");
+        let head = format!("GET /status-function/app/history HTTP/1.1\r\n{headers}\r\n");
         let history: Value =
             serde_json::from_slice(&http1::request(self.gateway.address, &head)?.body)?;
         Ok(history["Reason"].as_str().context("a reason")?.to_owned())
@@ -91,7 +91,7 @@ impl Stage {
             .until(|| {
                 let succeeded = self
                     .gateway
-                    .metric("slimfaas_async_succeeded_total", &[r#"function="f""#])?;
+                    .metric("slimfaas_async_succeeded_total", &[r#"function="app""#])?;
                 let reason = self.reason()?;
                 Ok(succeeded == count
                     && !reason.contains("queued call")
@@ -114,12 +114,12 @@ fn responding_with(first: u16) -> Result<(Backend, Arc<AtomicU16>)> {
 #[test]
 fn a_paused_queue_is_resumed() -> Result<()> {
     let stage = Stage::healthy(&json!({}))?;
-    change(&stage.gateway, "POST", "f/pause")?;
+    change(&stage.gateway, "POST", "app/pause")?;
     stage.send(2)?;
     stage.explains("2 queued calls wait because the queue is paused")?;
     stage.alerts_by(BEHIND)?;
 
-    change(&stage.gateway, "POST", "f/resume")?;
+    change(&stage.gateway, "POST", "app/resume")?;
     stage.finishes(2)
 }
 
@@ -223,7 +223,7 @@ fn the_receiver_of_callbacks_is_repaired() -> Result<()> {
     stage.alerts_by("slimfaas_function_dead_letters")?;
 
     code.store(200, Ordering::SeqCst);
-    change(&stage.gateway, "POST", "f~callbacks/dead-letters/replay")?;
+    change(&stage.gateway, "POST", "app~callbacks/dead-letters/replay")?;
     receiver.wait_for_requests(2)?;
     stage.finishes(1)
 }

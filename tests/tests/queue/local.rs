@@ -8,7 +8,7 @@ use slimfaas_tests::queue::TOKEN;
 
 pub(super) const READY_REPLICAS: &str = "slimfaas_autoscaler_ready_replicas";
 
-/// Runs the example function as `f`, with the chart's volume and the admin token.
+/// Runs the example function as `app`, with the chart's volume and the admin token.
 pub(super) fn start(dir: &Scratch, mut annotations: Value) -> Result<Gateway> {
     let token_file = dir.path().join("token");
     std::fs::write(&token_file, TOKEN)?;
@@ -19,7 +19,7 @@ pub(super) fn start(dir: &Scratch, mut annotations: Value) -> Result<Gateway> {
         "annotations": annotations,
     });
     Gateway::local_with(
-        &format!("  f: {function}\n"),
+        &format!("  app: {function}\n"),
         &[
             ("SlimFaas__AdminTokenFile", &token_file.to_string_lossy()),
             ("SlimFaas__Store__VolumeBytes", "2GiB"),

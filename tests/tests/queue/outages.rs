@@ -94,9 +94,9 @@ impl LimitedServer {
 
 /// Pauses the queue, and stores the calls `{prefix}/0`, `{prefix}/1`, … of clients that take turns.
 fn store_paused(gateway: &Gateway, prefix: &str, calls: usize, clients: u8) -> Result<()> {
-    change(gateway, "POST", "f/pause")?;
+    change(gateway, "POST", "app/pause")?;
     for (number, client) in (0..calls).zip((1..=clients).cycle()) {
-        let target = format!("/async-function/f/{prefix}/{number}");
+        let target = format!("/async-function/app/{prefix}/{number}");
         let answer = Producer::connect(gateway, client)?.post(&target, "", 0)?;
         ensure!(answer.status == 202, "{}", answer.text());
     }
@@ -133,7 +133,7 @@ fn check_outage(
 ) -> Result<()> {
     let size = gateways.len();
     store_paused(&gateways[0], "call", case.calls, case.clients)?;
-    change(&gateways[0], "POST", "f/resume")?;
+    change(&gateways[0], "POST", "app/resume")?;
     let began = Instant::now();
 
     sleep(case.outage / 2);
@@ -198,7 +198,7 @@ fn a_server_that_takes_one_call_at_a_time_loses_at_most_one() -> Result<()> {
     let dir = Scratch::new("store")?;
     let gateway = fixed(&server.backend, &dir, &json!({}))?.start_ready()?;
     store_paused(&gateway, "call", 30, 1)?;
-    change(&gateway, "POST", "f/resume")?;
+    change(&gateway, "POST", "app/resume")?;
 
     let dead = server.wait_for_end(&gateway, 30)?;
     let attempts = server.backend.requests().len();
@@ -241,14 +241,14 @@ fn check_backlog_gets_all_replicas(
 fn the_backlog_of_a_pause_gets_all_replicas() -> Result<()> {
     check_backlog_gets_all_replicas("a pause", |gateway, server| {
         server.set_capacity(usize::MAX);
-        change(gateway, "POST", "f/resume")
+        change(gateway, "POST", "app/resume")
     })
 }
 
 #[test]
 fn the_backlog_of_an_outage_gets_all_replicas() -> Result<()> {
     check_backlog_gets_all_replicas("an outage", |gateway, server| {
-        change(gateway, "POST", "f/resume")?;
+        change(gateway, "POST", "app/resume")?;
         server.backend.wait_for_requests(2 * LONG_CALLS.calls)?;
         sleep(Duration::from_secs(10));
         server.set_capacity(usize::MAX);

@@ -73,7 +73,7 @@ impl Renderer {
     }
 
     fn post(&self, client: u8, path: &str, headers: &str, bytes: usize) -> Result<Answer> {
-        let target = format!("/async-function/f/{path}");
+        let target = format!("/async-function/app/{path}");
         Producer::connect(&self.gateway, client)?.post(&target, headers, bytes)
     }
 
@@ -187,7 +187,7 @@ fn a_delivered_callback_counts_as_reading() -> Result<()> {
 fn three_producers_that_fill_their_shares_get_all_results() -> Result<()> {
     let renderer = Renderer::start()?;
     let gateway = &renderer.gateway;
-    change(gateway, "POST", "f/pause")?;
+    change(gateway, "POST", "app/pause")?;
     let mut backlogs = Vec::new();
     for client in 1..=3 {
         backlogs.push(renderer.fill(client, 250_000, MIB)?);
@@ -195,7 +195,7 @@ fn three_producers_that_fill_their_shares_get_all_results() -> Result<()> {
     let calls = backlogs.concat().len();
     assert!(calls > 500, "only {calls} calls fit");
 
-    change(gateway, "POST", "f/resume")?;
+    change(gateway, "POST", "app/resume")?;
     std::thread::scope(|scope| {
         for backlog in &backlogs {
             scope.spawn(|| assert_eq!(collect(gateway, backlog, MIB).unwrap(), 0));
@@ -207,12 +207,12 @@ fn three_producers_that_fill_their_shares_get_all_results() -> Result<()> {
 #[test]
 fn a_full_share_of_calls_with_large_responses_drains() -> Result<()> {
     let renderer = Renderer::start()?;
-    change(&renderer.gateway, "POST", "f/pause")?;
+    change(&renderer.gateway, "POST", "app/pause")?;
     let calls = renderer.fill(1, MIB, 12 * MIB)?;
     assert!(calls.len() > 100, "only {} calls fit", calls.len());
 
     // The responses of ten attempts in flight exceed the client's share, so some may be dropped.
-    change(&renderer.gateway, "POST", "f/resume")?;
+    change(&renderer.gateway, "POST", "app/resume")?;
     let dropped = collect(&renderer.gateway, &calls, 12 * MIB)?;
     report::line(format!("{dropped} of {} bodies were dropped", calls.len()));
     assert!(dropped < calls.len() * 2 / 3);
@@ -266,7 +266,7 @@ fn a_function_sleeps_until_its_calls_have_room() -> Result<()> {
         "SlimFaas/TimeoutSecondBeforeSetReplicasMin": "10",
     });
     let gateway = local::start(&dir, annotations)?;
-    let target = format!("/async-function/f/download?bytes={}", 2 * MIB);
+    let target = format!("/async-function/app/download?bytes={}", 2 * MIB);
     let mut calls = Vec::new();
     for _ in 0..50 {
         calls.push(location(&gateway.get(&target)?)?);

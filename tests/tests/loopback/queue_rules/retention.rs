@@ -87,7 +87,7 @@ fn check_replay_after_repair(failure: fn() -> Reply) -> Result<()> {
     assert_full(
         &send_large(&gateway, 1, &next)?,
         &[
-            "this client's share of the queue of f",
+            "this client's share of the queue of app",
             "dead letters",
             "slimfaas queue replay",
         ],
@@ -99,7 +99,7 @@ fn check_replay_after_repair(failure: fn() -> Reply) -> Result<()> {
     assert_eq!(dead_letters_at_end(&gateway)?, accepted);
 
     backend.forget();
-    change(&gateway, "POST", "f/dead-letters/replay")?;
+    change(&gateway, "POST", "app/dead-letters/replay")?;
     assert_eq!(dead_letters_at_end(&gateway)?, 0);
     let delivered: BTreeSet<_> = backend.requests().iter().map(number_of).collect();
     assert_eq!(delivered, (0..accepted).collect());
@@ -153,7 +153,7 @@ fn a_replay_has_the_present_timeout() -> Result<()> {
 
     reconfigure(&mut gateway, &backend, &with_timeout(60))?;
     assert_eq!(dead_letters_at_end(&gateway)?, 1);
-    change(&gateway, "POST", "f/dead-letters/replay")?;
+    change(&gateway, "POST", "app/dead-letters/replay")?;
     gateway.wait_for_metric("slimfaas_async_succeeded_total", &[], 1)
 }
 
@@ -166,7 +166,7 @@ fn a_replay_replaces_the_result() -> Result<()> {
     assert_eq!(read_result(&gateway, &call)?.status, 404);
 
     is_repaired.store(true, Ordering::SeqCst);
-    change(&gateway, "POST", "f/dead-letters/replay")?;
+    change(&gateway, "POST", "app/dead-letters/replay")?;
 
     let result = read_result(&gateway, &call)?;
     assert_eq!((result.status, result.text().as_str()), (200, "done"));
@@ -180,18 +180,18 @@ fn a_key_never_confirms_a_discarded_call() -> Result<()> {
     let dir = Scratch::new("store")?;
     let gateway = start_small(&backend, &dir, &json!({}))?;
 
-    change(&gateway, "POST", "f/pause")?;
+    change(&gateway, "POST", "app/pause")?;
     let call = send_large(&gateway, 1, "call")?;
     let id = header(&call, "slimfaas-element-id")?;
-    change(&gateway, "DELETE", &format!("f/elements/{id}"))?;
+    change(&gateway, "DELETE", &format!("app/elements/{id}"))?;
     assert!(!is_repeat(&send_large(&gateway, 1, "call")?)?, "cancelled");
 
-    change(&gateway, "DELETE", "f/queue")?;
+    change(&gateway, "DELETE", "app/queue")?;
     assert!(!is_repeat(&send_large(&gateway, 1, "call")?)?, "purged");
 
-    change(&gateway, "POST", "f/resume")?;
+    change(&gateway, "POST", "app/resume")?;
     assert_eq!(dead_letters_at_end(&gateway)?, 1);
-    change(&gateway, "DELETE", "f/dead-letters")?;
+    change(&gateway, "DELETE", "app/dead-letters")?;
     assert!(!is_repeat(&send_large(&gateway, 1, "call")?)?, "deleted");
     Ok(())
 }
@@ -203,7 +203,7 @@ fn drop_oldest_evicts_only_the_oldest_finished_calls_of_the_same_client() -> Res
     let settings = annotations(&json!({"WhenFull": "DropOldest"}));
     let gateway = start_small(&backend, &dir, &settings)?;
     let is_dead_letter = |call: &Answer| -> Result<bool> {
-        let route = format!("f/dead-letters/{}", header(call, "slimfaas-element-id")?);
+        let route = format!("app/dead-letters/{}", header(call, "slimfaas-element-id")?);
         Ok(administer(gateway.address, "GET", &route)?.status == 200)
     };
 
@@ -224,7 +224,7 @@ fn drop_oldest_evicts_only_the_oldest_finished_calls_of_the_same_client() -> Res
     assert!(!is_repeat(&send_large(&gateway, 1, "call/0")?)?);
     dead_letters_at_end(&gateway)?;
 
-    change(&gateway, "POST", "f/pause")?;
+    change(&gateway, "POST", "app/pause")?;
     let (_, rejection) = fill(&gateway, "unfinished")?;
     assert_full(&rejection, &["unfinished calls", "slimfaas queue purge"]);
     assert!(is_dead_letter(&of_other_client)?);
@@ -271,11 +271,14 @@ fn an_event_is_rejected_with_the_name_of_its_full_subscriber() -> Result<()> {
         Producer::connect(&gateway, 1)?.post(&target, "", BODY_BYTES + 1000)
     };
 
-    change(&gateway, "POST", "f/pause")?;
+    change(&gateway, "POST", "app/pause")?;
     fill(&gateway, "call")?;
-    assert_full(&publish("rejected")?, &["queue of f ", "unfinished calls"]);
+    assert_full(
+        &publish("rejected")?,
+        &["queue of app ", "unfinished calls"],
+    );
 
-    change(&gateway, "DELETE", "f/queue")?;
+    change(&gateway, "DELETE", "app/queue")?;
     assert_eq!(publish("accepted")?.status, 204);
     assert_eq!(idle.wait_for_requests(1)?[0].target(), "/accepted");
     Ok(())

@@ -48,7 +48,7 @@ fn an_outage_costs_each_call_two_attempts_also_across_a_restart() -> Result<()> 
     }
     backend.wait_for_requests(2 * CALLS + TOKENS)?;
     wait_until("the metric", LIMIT, || {
-        Ok(gateway.metric(POSTPONED, &[r#"function="f""#])? >= 90)
+        Ok(gateway.metric(POSTPONED, &[r#"function="app""#])? >= 90)
     })?;
 
     gateway.restart()?;
@@ -113,7 +113,7 @@ fn a_client_with_bad_calls_takes_neither_the_room_nor_the_first_retries_of_anoth
 
     let mut hostile = Producer::connect(&gateway, 2)?;
     hostile.send_all("bad", 400)?;
-    let rejection = hostile.post("/async-function/f/bad/400", "", 0)?;
+    let rejection = hostile.post("/async-function/app/bad/400", "", 0)?;
     assert_full(&rejection, &["unfinished calls", "client_share"]);
     wait_for_queue(&gateway, "postponed retries", |queue| queue.postponed > 300)?;
 

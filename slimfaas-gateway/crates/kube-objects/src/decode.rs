@@ -187,6 +187,23 @@ mod tests {
     }
 
     #[test]
+    fn keeps_only_the_gateways_managed_fields_of_a_pod() {
+        let json = r#"{"metadata": {"managedFields": [
+            {"manager": "kubelet", "fieldsV1": {"f:status": {}}},
+            {"manager": "slimfaas", "fieldsV1": {"f:spec": {}}, "subresource": "resize"}
+        ]}}"#;
+
+        let pod = json!(core::v1::Pod::from_json(json).unwrap());
+
+        let own =
+            json!({"manager": "slimfaas", "fieldsV1": {"f:spec": {}}, "subresource": "resize"});
+        assert_eq!(
+            pod["metadata"]["managedFields"],
+            json!([{"manager": "kubelet"}, own])
+        );
+    }
+
+    #[test]
     fn names_the_invalid_field_without_its_value() {
         let metadata = json!({"annotations": {"a": "two\nlines"}, "finalizers": [], "labels": {}});
 

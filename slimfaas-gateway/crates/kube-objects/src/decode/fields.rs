@@ -15,8 +15,11 @@ use k8s_openapi::api::discovery::v1 as discovery;
 use k8s_openapi::api::networking::v1 as networking;
 use k8s_openapi::api::policy::v1 as policy;
 use k8s_openapi::api::rbac::v1 as rbac;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1 as meta;
 use serde::de::{self, DeserializeSeed, IgnoredAny, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
+
+use crate::object::FIELD_MANAGER;
 
 /// Implements [`UsedFields`]. The types of the fields in `partly` have rows of their own.
 macro_rules! used_fields {
@@ -42,7 +45,15 @@ macro_rules! used_fields {
 
 used_fields! {
     // Pods.
-    core::Pod { whole: [metadata], partly: [spec, status] }
+    core::Pod { whole: [], partly: [metadata, spec, status] }
+    meta::ObjectMeta {
+        whole: [
+            annotations, creation_timestamp, deletion_grace_period_seconds, deletion_timestamp,
+            finalizers, generate_name, generation, labels, name, namespace, owner_references,
+            resource_version, self_link, uid
+        ],
+        partly: [managed_fields]
+    }
     core::PodSpec {
         whole: [
             host_network, hostname, image_pull_secrets, node_name, node_selector,
@@ -143,6 +154,31 @@ impl UsedFields for apps::DaemonSetSpec {
         let pod: core::Pod = next_used(map)?;
         self.template.metadata = Some(pod.metadata);
         self.template.spec = pod.spec;
+        Ok(())
+    }
+}
+
+/// Of a pod's managed fields, only those of the gateways' resizes matter. The others are a tree with
+/// a map for each field of the pod, which is expensive to build.
+impl UsedFields for meta::ManagedFieldsEntry {
+    const NAMES: &[&str] = &["fields_v1", "manager", "subresource", "time"];
+
+    fn read<'de, A: MapAccess<'de>>(
+        &mut self,
+        name: Option<&str>,
+        map: &mut A,
+    ) -> Result<(), A::Error> {
+        // The API server writes the manager first.
+        let manager = self.manager.as_deref();
+        let may_be_own = manager.is_none_or(|manager| manager.starts_with(FIELD_MANAGER));
+
+        match name {
+            Some("fields_v1") if may_be_own => self.fields_v1 = map.next_value()?,
+            Some("manager") => self.manager = map.next_value()?,
+            Some("subresource") => self.subresource = map.next_value()?,
+            Some("time") => self.time = map.next_value()?,
+            _ => _ = map.next_value::<IgnoredAny>()?,
+        }
         Ok(())
     }
 }

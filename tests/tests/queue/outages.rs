@@ -125,7 +125,7 @@ const LONG_CALLS: OutageCase = OutageCase {
     outage: Duration::from_secs(20),
 };
 
-/// Of several gateways, the leader is killed in the middle of the outage.
+/// Runs an outage. If there are several gateways, their leader is killed in its middle.
 fn check_outage(
     case: OutageCase,
     server: &LimitedServer,

@@ -24,7 +24,6 @@ use tokio::runtime::Handle;
 use tokio::task::{AbortHandle, JoinSet};
 
 pub use self::dead_letter_log::failure_reason;
-pub(crate) use self::options::callback_target;
 pub use self::options::idempotency_key;
 pub use self::rejection::store_rejection;
 use self::stats::AsyncStats;

@@ -1,6 +1,8 @@
 //! Random bytes for ids and secrets.
 
 use rand::RngCore;
+use slimfaas_model::id::RequestId;
+use slimfaas_platform::clock;
 use slimfaas_store::Entropy;
 
 /// Returns random bytes from the operating system.
@@ -8,4 +10,8 @@ pub(crate) fn random<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
     Entropy.fill_bytes(&mut bytes);
     bytes
+}
+
+pub(crate) fn new_id() -> RequestId {
+    RequestId::new(clock::unix_millis(), random())
 }

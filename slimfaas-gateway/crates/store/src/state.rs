@@ -7,6 +7,7 @@
 //! Reading order: [`tables`], [`entry`], [`queue`], [`jobs`], [`documents`], [`inventory`],
 //! [`snapshot`], [`version`].
 
+mod callback;
 pub mod documents;
 pub mod entry;
 mod error_text;

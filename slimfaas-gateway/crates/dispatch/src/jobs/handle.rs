@@ -26,7 +26,7 @@ use super::origin::{RunOrigin, WithOrigin};
 use super::resolve::Requester;
 use super::stats::JobStats;
 use super::trace;
-use crate::queue::callback_target;
+use crate::callback::callback_target;
 use crate::random::random;
 
 /// Maximum wait for a majority to store a command.

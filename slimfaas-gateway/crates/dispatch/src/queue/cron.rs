@@ -24,10 +24,10 @@ use slimfaas_store::state::queue::command::{Command, Enqueue, Reply, ScheduledWo
 use slimfaas_store::state::queue::request::LogPosition;
 use slimfaas_store::{Store, StoreError};
 
-use super::options::new_id;
 use super::stats::AsyncStats;
 use crate::jobs::actions::{belongs_to_function, instants};
 use crate::jobs::worker::{SLEEP_MAX, SLEEP_MIN, schedule_time};
+use crate::random::new_id;
 
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 

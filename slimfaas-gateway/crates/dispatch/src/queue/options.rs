@@ -2,23 +2,18 @@
 
 use std::time::Duration;
 
-use slimfaas_model::function::{FunctionId, StoredPart};
-use slimfaas_model::id::RequestId;
 use slimfaas_model::queue::call::CallSecret;
 use slimfaas_model::queue::request::QueuedBody;
 use slimfaas_model::spec::FunctionSpec;
 use slimfaas_model::time::duration::millis;
 use slimfaas_platform::clock;
-use slimfaas_proxy::queued::{
-    Accepted, CallbackReceiver, Delay, RequestedCallback, RequestedOptions, ScopedKey,
-};
+use slimfaas_proxy::queued::{Accepted, Delay, RequestedOptions, ScopedKey};
 use slimfaas_registry::view::Function;
 use slimfaas_store::Store;
-use slimfaas_store::state::queue::call::{
-    CallOptions, CallbackTarget, IdempotencyKey, ResultRetention, Start,
-};
+use slimfaas_store::state::queue::call::{CallOptions, IdempotencyKey, ResultRetention, Start};
 use slimfaas_store::state::queue::request::{Policy, RETRIES_MAX};
 
+use crate::callback::callback_target;
 use crate::random::random;
 
 /// Maximum wait for the correction of the log time after a start, and its poll interval.
@@ -27,10 +22,6 @@ const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Lead of the log time over this gateway's wall clock up to which both count as the same clock.
 const SAME_CLOCK_MS: u64 = 1000;
-
-pub(super) fn new_id() -> RequestId {
-    RequestId::new(clock::unix_millis(), random())
-}
 
 pub(super) fn policy(spec: &FunctionSpec) -> Policy {
     let calls = &spec.async_calls;
@@ -153,32 +144,6 @@ async fn start_after(store: &Store, delay_ms: u64) -> Start {
         tokio::time::sleep(SETTLE_POLL_INTERVAL).await;
     }
     Start::After(delay_ms)
-}
-
-/// Addresses the callback of the function or job `source`.
-pub(crate) fn callback_target(source: &FunctionId, callback: RequestedCallback) -> CallbackTarget {
-    let RequestedCallback { receiver, context } = callback;
-    match receiver {
-        CallbackReceiver::Function {
-            function,
-            target,
-            is_internal,
-            ..
-        } => CallbackTarget {
-            id: new_id(),
-            queue: function.id.clone(),
-            target,
-            is_internal,
-            context,
-        },
-        CallbackReceiver::Server(url) => CallbackTarget {
-            id: new_id(),
-            queue: source.part(StoredPart::Callbacks),
-            target: url,
-            is_internal: false,
-            context,
-        },
-    }
 }
 
 #[cfg(test)]

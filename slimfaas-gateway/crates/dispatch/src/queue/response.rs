@@ -19,7 +19,7 @@ use slimfaas_store::state::queue::command::Assignment;
 use tokio::sync::mpsc;
 
 use super::intake::upload_memory;
-use super::options::new_id;
+use crate::random::new_id;
 
 /// Records the responses of all functions.
 #[derive(Clone)]

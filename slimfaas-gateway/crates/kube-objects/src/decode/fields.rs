@@ -158,7 +158,7 @@ impl UsedFields for apps::DaemonSetSpec {
     }
 }
 
-/// Of a pod's managed fields, only those of the gateways' resizes matter. The others are a tree with
+/// A pod's managed fields matter only for the resizes of the gateways. The others are a tree with
 /// a map for each field of the pod, which is expensive to build.
 impl UsedFields for meta::ManagedFieldsEntry {
     const NAMES: &[&str] = &["fields_v1", "manager", "subresource", "time"];

@@ -13,7 +13,7 @@ use httparse::{Header, ParserConfig, Status};
 use slimfaas_model::access::path::{self, RequestPath};
 use slimfaas_model::net::host::{Host, HostRules};
 
-use crate::queued::AppliedOptions;
+use crate::queued::applied::AppliedOptions;
 use crate::route::router::{self, ASYNC_PREFIX, FUNCTION_PREFIX, FunctionCall};
 use crate::upstream::message::{
     self, BodyFraming, Malformed, ResponseHead, header_map, parse_length, write_header,

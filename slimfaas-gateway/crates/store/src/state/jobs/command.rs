@@ -6,8 +6,8 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::{RunId, ScheduleId};
 use slimfaas_model::net::client::ClientId;
 
+use crate::state::callback::{CallOutcome, CallbackTarget};
 use crate::state::error_text;
-use crate::state::queue::call::{CallOutcome, CallbackTarget};
 
 tagged! {
     /// One change of runs or schedules.

@@ -40,6 +40,8 @@ pub struct RequestHistory {
     pub calls: u32,
     /// A function has processed it, or has called back with success.
     pub has_succeeded: bool,
+    /// A function has called back with success, which also ends a dead letter.
+    pub has_reported_success: bool,
     /// The process of each attempt.
     pub attempts: BTreeMap<u32, PeerRun>,
 }
@@ -130,9 +132,10 @@ impl Oracle {
             OperationKind::Delete => self.update(id, |history| history.may_be_deleted = true),
             OperationKind::Replay => self.update(id, |history| history.may_be_replayed = true),
             OperationKind::ReadResult => self.update(id, |history| history.may_be_read = true),
-            OperationKind::Callback { succeeded: true } => {
-                self.update(id, |history| history.has_succeeded = true);
-            }
+            OperationKind::Callback { succeeded: true } => self.update(id, |history| {
+                history.has_succeeded = true;
+                history.has_reported_success = true;
+            }),
 
             OperationKind::Run(run) => {
                 let history = RunHistory {

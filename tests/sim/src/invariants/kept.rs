@@ -80,7 +80,8 @@ fn missing_item(
     state: &FullState,
 ) -> Option<&'static str> {
     let is_stored = state.requests.contains_key(&id);
-    if !is_stored && call.is_dead_letter && !history.may_be_replayed {
+    let may_end_later = history.may_be_replayed || history.has_reported_success;
+    if !is_stored && call.is_dead_letter && !may_end_later {
         return Some("dead letter");
     }
     if !is_stored && !history.has_succeeded {

@@ -25,6 +25,25 @@ pub(crate) struct DemandTracker {
     /// The function's total work when the tracker was created.
     initial_work: Option<Work>,
     start_ups: StartUps,
+    accepted: AcceptedTime,
+}
+
+/// The time that replicas have spent on calls that were answered with 202, and hold no slot.
+#[derive(Default)]
+struct AcceptedTime {
+    total: Duration,
+    /// The time and the number of accepted calls at the last sample.
+    last: Option<(Tick, u32)>,
+}
+
+impl AcceptedTime {
+    /// Records the present number of accepted calls, and returns the total time.
+    fn record(&mut self, accepted: u32, now: Tick) -> Duration {
+        if let Some((then, calls)) = self.last.replace((now, accepted)) {
+            self.total += then.until(now).saturating_mul(calls);
+        }
+        self.total
+    }
 }
 
 impl DemandTracker {
@@ -45,10 +64,16 @@ impl DemandTracker {
         let work = self.work_since_creation(&usage.calls);
         let queue = queue_demand(usage, limits);
         let waiting = usage.calls.waiting.saturating_add(queue.waiting);
-        let in_flight = usage.calls.in_flight;
+
+        // A call that awaits its completion report holds a slot, unless its gateway has restarted.
+        // Only the log knows of it then.
+        let accepted = usage.queue.accepted.saturating_sub(usage.calls.in_flight);
+        let in_flight = usage.calls.in_flight.saturating_add(accepted);
+        let ended = work.ended.saturating_sub(accepted.into());
+        let busy = Duration::from_millis(work.busy_millis) + self.accepted.record(accepted, now);
 
         // Arrivals are not counted directly: each call has ended, is in flight, or still waits.
-        let arrived = work.ended + u64::from(in_flight) + u64::from(waiting);
+        let arrived = ended + u64::from(in_flight) + u64::from(waiting);
 
         // A limit on asynchronous requests alone must not cap the replicas that synchronous calls
         // need.
@@ -61,8 +86,8 @@ impl DemandTracker {
         let demand = Demand {
             at: Duration::from_millis(now.0),
             arrived,
-            ended: work.ended,
-            busy: Duration::from_millis(work.busy_millis),
+            ended,
+            busy,
             in_flight,
             waiting,
             queue,

@@ -78,7 +78,9 @@ impl PodIndex {
         if pod.labels == replica.labels {
             pod.labels = replica.labels.clone();
         }
-        pod.namespace = Arc::clone(&owner.namespace);
+        if pod.namespace == owner.namespace {
+            pod.namespace = Arc::clone(&owner.namespace);
+        }
         pod.owner = owner;
     }
 

@@ -266,11 +266,17 @@ impl KeyedClients {
         }
     }
 
-    /// Reads the results of up to `count` of the latest calls on a node.
+    /// Reads the results of up to `count` of the latest calls on a node. Failures are compared only
+    /// at the end, since a late report of success replaces them.
     pub fn read(&mut self, node: &Node, count: usize) {
+        self.read_where(node, count, |outcome| outcome != CallOutcome::Failed);
+    }
+
+    fn read_where(&mut self, node: &Node, count: usize, is_final: fn(CallOutcome) -> bool) {
         for (key, id) in self.stored.iter().rev().take(count) {
             if let Some(id) = id
                 && let Ok(Some(CallRecord::Ended(result))) = node.store.call(*id)
+                && is_final(result.outcome)
             {
                 let has_succeeded = result.outcome == CallOutcome::Succeeded;
                 self.ledger.result(*key, has_succeeded, describe(&result));
@@ -280,7 +286,7 @@ impl KeyedClients {
 
     pub fn end(&mut self, nodes: &[&Node]) -> Result<(), Violation> {
         for node in nodes {
-            self.read(node, usize::MAX);
+            self.read_where(node, usize::MAX, |_| true);
         }
 
         // Other violations can cause `lost`, so they are reported first.

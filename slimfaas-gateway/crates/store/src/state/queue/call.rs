@@ -120,8 +120,8 @@ record! {
     pub struct CarriedResponse {
         /// A digest of the receiver.
         pub receiver: u64,
-        /// The call whose result counts as read after the delivery, unless the body was dropped.
-        pub of_call: Option<RequestId>,
+        /// The call whose result counts as read after the delivery.
+        pub of_call: RequestId,
         /// Size of the headers and the body.
         pub bytes: u64,
     }

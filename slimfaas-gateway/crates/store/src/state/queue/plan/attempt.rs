@@ -139,7 +139,7 @@ impl Queue {
         self.end_request(txn, id, &mut queued, CallOutcome::Succeeded, response)?;
 
         // A result that is newer than the callback is that of a replay.
-        if let Some(call) = queued.carries().and_then(|response| response.of_call)
+        if let Some(call) = queued.carries().map(|response| response.of_call)
             && let Some(result) = super::result(txn.tables, call)?
             && result.entry.order < queued.order
         {

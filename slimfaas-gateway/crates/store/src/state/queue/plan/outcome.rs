@@ -283,11 +283,10 @@ impl Queue {
         };
         let mut carried = CarriedResponse {
             receiver: receiver_digest(&callback),
-            of_call: None,
+            of_call: end.id,
             bytes: 0,
         };
         if !matches!(content, Some(ResponseContent::Dropped(_))) {
-            carried.of_call = Some(end.id);
             carried.bytes = end.response.as_ref().map_or(0, CallResponse::bytes);
         }
 

@@ -3,14 +3,14 @@
 //! `concurrency_limit` are the production code.
 //!
 //! Short random faults come first. Then a link, and finally a gateway, fail for longer than any
-//! timeout of that code.
+//! timeout of that code. Last, calls of any length must leave no permit idle.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use slimfaas_coordination::concurrency_limit::{
@@ -54,6 +54,8 @@ const RESTART_WINDOW: usize = 8;
 /// A recovered gateway serves more than this many calls per second.
 const RECOVERED_RATE: u64 = 50;
 
+/// Number of long calls of each function.
+const LONG_CALLS: usize = 20;
 const CALL_DURATION_MAX_MS: u64 = 10;
 /// Maximum downtime of a gateway in a short restart.
 const RESTART_DELAY_MAX_MS: u64 = 50;
@@ -101,6 +103,12 @@ const FUNCTIONS: [Function; 4] = [
 impl Function {
     fn id(&self) -> FunctionId {
         FunctionId::new("default", self.name)
+    }
+
+    fn slots(&self) -> usize {
+        let of_pods = self.limit_per_pod.map(|limit| limit as usize * self.pods);
+        let of_function = self.limit.map(|limit| limit as usize);
+        of_function.or(of_pods).expect("each function has a limit")
     }
 
     fn pod(&self, number: usize) -> Pod {
@@ -431,34 +439,85 @@ async fn run_caller(
         let max_gap_ms = world.max_call_gap_ms.load(Ordering::Relaxed);
         world.sleep_up_to(max_gap_ms).await;
 
-        let entry = registry
-            .view()
-            .function(&function.id())
-            .cloned()
-            .expect("it is never removed");
-        // Neither bound is reached unless the limiter starves this caller.
-        let waiting_max = u32::MAX;
-        let timeout = RECOVERY_TIME * 10;
-        let acquire_slot = slot::acquire(
-            &registry,
-            &entry,
-            function.kind,
-            Tick::NEVER,
-            waiting_max,
-            timeout,
-        );
-        let Ok(Some(slot)) = world.unless_paused(gateway, acquire_slot).await else {
-            panic!("no permit within the time of the simulation");
-        };
-
-        // These guards count the call against both limits. They are dropped before the slot, so the
-        // call ends before its permit is released.
-        let _function_guard = world.track_in_flight(function.name, function.limit);
-        let _pod_guard = world.track_in_flight(&slot.endpoint.pod, function.limit_per_pod);
+        let _call = start_call(&world, &registry, function, gateway).await;
         world.sleep_up_to(CALL_DURATION_MAX_MS).await;
         world.progress.lock().insert((gateway, function.name));
         world.served[gateway].fetch_add(1, Ordering::Relaxed);
     }
+}
+
+/// A call in flight. The counts are dropped first, so the call ends before its permit is released.
+struct RunningCall {
+    _counts: [InFlight; 2],
+    _slot: slot::Slot,
+}
+
+async fn start_call(
+    world: &Arc<World>,
+    registry: &Arc<Registry>,
+    function: &Function,
+    gateway: usize,
+) -> RunningCall {
+    let entry = registry
+        .view()
+        .function(&function.id())
+        .cloned()
+        .expect("it is never removed");
+    // Neither bound is reached unless the limiter starves this caller.
+    let waiting_max = u32::MAX;
+    let timeout = RECOVERY_TIME * 10;
+    let acquire_slot = slot::acquire(
+        registry,
+        &entry,
+        function.kind,
+        Tick::NEVER,
+        waiting_max,
+        timeout,
+    );
+    let Ok(Some(slot)) = world.unless_paused(gateway, acquire_slot).await else {
+        panic!("no permit within the time of the simulation");
+    };
+
+    RunningCall {
+        _counts: [
+            world.track_in_flight(function.name, function.limit),
+            world.track_in_flight(&slot.endpoint.pod, function.limit_per_pod),
+        ],
+        _slot: slot,
+    }
+}
+
+/// Checks that a waiting call gets a free slot, although no other call ends meanwhile.
+async fn check_long_calls(fleet: &Fleet, function: &'static Function) -> Result<()> {
+    let world = &fleet.world;
+    let mut waiting = JoinSet::new();
+    let mut running = Vec::new();
+
+    for _ in 0..LONG_CALLS {
+        let callers = world.rng.within(1..=3) as usize;
+        while waiting.len() < callers {
+            let number = world.random_gateway();
+            let gateway = fleet.gateways[number].as_ref().expect("all gateways run");
+            let registry = Arc::clone(&gateway.registry);
+            let world = Arc::clone(world);
+            waiting.spawn(async move { start_call(&world, &registry, function, number).await });
+        }
+
+        if running.len() == function.slots() {
+            world.sleep_up_to(200).await;
+            running.swap_remove(world.rng.within(0..=running.len() as u64 - 1) as usize);
+        }
+
+        let Ok(Some(call)) = tokio::time::timeout(QUIET, waiting.join_next()).await else {
+            let gateways = describe(&fleet.gateways);
+            bail!("a slot of {} stays idle:\n{gateways}", function.name);
+        };
+        running.push(call?);
+    }
+
+    let excesses = world.excesses.lock().clone();
+    ensure!(excesses.is_empty(), "{excesses:?}");
+    Ok(())
 }
 
 fn members(gateways: impl IntoIterator<Item = usize>) -> Arc<[Peer]> {
@@ -496,6 +555,11 @@ async fn simulate(rng: SharedRng) -> Result<()> {
         .await
         .map_err(|error| anyhow!("{error:#}\n{}", describe(&fleet.gateways)))?;
     check_recovery(&world, &fleet.gateways).await?;
+    check_permits_return(&mut fleet.gateways).await?;
+
+    for function in &FUNCTIONS {
+        check_long_calls(&fleet, function).await?;
+    }
     check_permits_return(&mut fleet.gateways).await
 }
 

@@ -5,8 +5,8 @@
 //! the total within the limit:
 //!
 //! 1. A gateway transfers only permits that it owns, and stops using them before it replies.
-//! 2. The owner reclaims permits once each borrower has confirmed that it does not use them. A peer
-//!    that confirms also discards transfers that are still in transit.
+//! 2. The owner asks each borrower how many of its permits that one still has, and reclaims the
+//!    rest. A peer that replies also discards transfers that are still in transit.
 //! 3. When gateways join or leave, shares shrink immediately and grow as in rule 2, with every peer
 //!    as a borrower. A gateway rejects requests from a peer that disagrees on the set of gateways.
 //! 4. A gateway uses permits under a lease, which it renews while it reaches a majority. The
@@ -35,7 +35,9 @@ use slimfaas_model::time::backoff::Backoff;
 use slimfaas_peer::{
     CallError, CallKind, NotDone, PeerClient, PeerService, ServiceError, ServiceFuture,
 };
-use slimfaas_permits::{Gateways, PermitScope, Reservation, Shortage};
+use slimfaas_permits::{
+    Gateways, PermitScope, Reservation, ReservationId, Shortage, UnreturnedPermits,
+};
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_platform::{drain, workers};
 use slimfaas_registry::Registry;
@@ -50,7 +52,11 @@ use self::wire::{BorrowRequest, PermitsReply, PermitsRequest, ReturnRequest};
 /// Timeout of an RPC that waits for in-flight requests to finish. The RPC is then retried.
 const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Timeout of an RPC that the peer answers immediately.
+/// Maximum wait of a borrower for the requests under revoked permits. It then returns the permits
+/// that are free, so that one long request does not keep them idle.
+const REVOKE_WAIT: Duration = Duration::from_millis(100);
+
+/// Timeout of the other RPCs.
 const RPC_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Initial backoff after a peer rejected a request or did not reply.
@@ -71,6 +77,9 @@ const REBALANCE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum functions per RPC. Each id may have two names of 253 bytes.
 const FUNCTIONS_MAX: usize = 25;
+
+/// Maximum limits that one reply lists, so that it fits into the payload of an RPC.
+const REPLY_LIMITS_MAX: usize = 1250;
 
 /// Maximum functions for which permits are requested concurrently, since Raft and relayed RPCs
 /// share the peer connections.
@@ -133,12 +142,18 @@ struct PendingBorrow {
     _cancel: oneshot::Sender<()>,
 }
 
+struct PendingReclaim {
+    /// The function's number of transfers before the RPCs. Another transfer outdates the replies.
+    transfer_count: u64,
+    unreturned: Vec<UnreturnedPermits>,
+}
+
 /// The way in which borrowers are asked for permits.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ReclaimMode {
     /// Borrowers answer at once, and keep the permits that they need.
     UnusedOnly,
-    /// Borrowers give up all permits, and answer when their requests have finished.
+    /// Borrowers give up all permits, and wait up to [`REVOKE_WAIT`] for their requests.
     Revoke,
 }
 
@@ -147,13 +162,6 @@ enum BorrowOutcome {
     Refused,
     /// The peer reclaimed its permits before the reply arrived.
     Canceled,
-}
-
-/// A permit that this gateway has stopped using, in order to transfer it.
-struct ReservedPermit {
-    scope: PermitScope,
-    /// The function's number of reclaims at the time. Another reclaim cancels the transfer.
-    reclaim_count: u64,
 }
 
 impl ConcurrencyLimiter {
@@ -488,79 +496,70 @@ impl PermitBroker {
     /// Keeps reclaiming a function's transferred permits; never returns.
     async fn reclaim(&self, gateways: &Gateways, id: &FunctionId) {
         loop {
-            let is_confirmed = match self.function(id) {
-                Some(function) if should_reclaim(&function) => {
-                    let in_use = self
-                        .reclaim_all(gateways, &[function], ReclaimMode::Revoke)
-                        .await;
-                    in_use.is_empty()
+            let mut pause = WAITER_POLL;
+            if let Some(function) = self.function(id)
+                && has_transferred(&function)
+            {
+                let functions = std::slice::from_ref(&function);
+                self.reclaim_all(gateways, functions, ReclaimMode::Revoke)
+                    .await;
+                if has_transferred(&function) {
+                    pause = BACKOFF_MIN;
                 }
-                _ => true,
-            };
-
-            let pause = if is_confirmed {
-                WAITER_POLL
-            } else {
-                BACKOFF_MIN
-            };
+            }
             tokio::time::sleep(pause).await;
         }
     }
 
-    /// Reclaims the unused permits of these functions. Returns the functions whose permits a
-    /// borrower may still use.
+    /// Reclaims the permits of these functions that their borrowers return.
     async fn reclaim_all(
         &self,
         gateways: &Gateways,
         functions: &[Arc<Function>],
         mode: ReclaimMode,
-    ) -> BTreeSet<FunctionId> {
-        // A permit that is lent during the RPCs makes the replies outdated. `finish_reclaim`
-        // detects that by comparing the ledger with these counts.
-        let mut transfer_counts = Vec::new();
+    ) {
+        let mut reclaims = BTreeMap::new();
         let mut by_borrower: BTreeMap<Arc<str>, Vec<FunctionId>> = BTreeMap::new();
         for function in functions {
             let ledger = function.limits().lock();
-            transfer_counts.push((&function.id, ledger.transfer_count()));
+            let reclaim = PendingReclaim {
+                transfer_count: ledger.transfer_count(),
+                unreturned: Vec::new(),
+            };
+            reclaims.insert(&function.id, reclaim);
             for peer in ledger.borrowers() {
                 let lent = by_borrower.entry(Arc::clone(peer)).or_default();
                 lent.push(function.id.clone());
             }
         }
 
-        let in_use = self.ask_borrowers(gateways, by_borrower, mode).await;
-
-        for (id, transfer_count) in transfer_counts {
-            if !in_use.contains(id) {
-                self.finish_reclaim(gateways, id, transfer_count);
-            }
-        }
-        in_use
-    }
-
-    /// Returns the functions whose permits some borrower may still use.
-    async fn ask_borrowers(
-        &self,
-        gateways: &Gateways,
-        by_borrower: BTreeMap<Arc<str>, Vec<FunctionId>>,
-        mode: ReclaimMode,
-    ) -> BTreeSet<FunctionId> {
         let requests = by_borrower
             .iter()
             .map(|(peer, lent)| self.request_return(gateways, peer, lent.clone(), mode));
         let replies = join_all(requests).await;
 
-        // A borrower that did not reply may use everything that it was lent.
-        replies
-            .into_iter()
-            .zip(by_borrower.into_values())
-            .flat_map(|(in_use, lent)| in_use.unwrap_or(lent))
-            .collect()
+        for (lent, reply) in by_borrower.values().zip(replies) {
+            let mut lists = reply.into_iter().flatten();
+            for id in lent {
+                let Some(Some(unreturned)) = lists.next() else {
+                    // The borrower may use everything that it was lent.
+                    reclaims.remove(id);
+                    continue;
+                };
+                if let Some(reclaim) = reclaims.get_mut(id) {
+                    reclaim.unreturned.extend(unreturned);
+                }
+            }
+        }
+
+        for (id, reclaim) in reclaims {
+            self.finish_reclaim(gateways, id, &reclaim);
+        }
     }
 
     /// Makes a function's permits usable again, unless one was transferred since the borrowers were
     /// asked.
-    fn finish_reclaim(&self, gateways: &Gateways, id: &FunctionId, transfer_count: u64) {
+    fn finish_reclaim(&self, gateways: &Gateways, id: &FunctionId, reclaim: &PendingReclaim) {
         // Read the function again, since pods may have been added.
         let Some(function) = self.function(id) else {
             return;
@@ -568,14 +567,14 @@ impl PermitBroker {
 
         self.registry.while_shared_by(gateways, || {
             let mut ledger = function.limits().lock();
-            if ledger.transfer_count() == transfer_count {
-                ledger.reclaim();
+            if ledger.transfer_count() == reclaim.transfer_count {
+                ledger.reclaim(&reclaim.unreturned);
             }
         });
         function.limits().notify_waiters();
     }
 
-    /// Returns the `functions` for which a peer uses this gateway's permits, or `None` if it did
+    /// Returns the permits that a peer still has of each of the `functions`, or `None` if it did
     /// not reply or disagrees on the set of gateways.
     async fn request_return(
         &self,
@@ -583,20 +582,16 @@ impl PermitBroker {
         peer: &Arc<str>,
         functions: Vec<FunctionId>,
         mode: ReclaimMode,
-    ) -> Option<Vec<FunctionId>> {
+    ) -> Option<Vec<Option<Vec<UnreturnedPermits>>>> {
         let request = PermitsRequest::Return(ReturnRequest {
             gateways: joined_names(gateways),
             functions,
             unanswered: self.unanswered_borrows(peer),
             waits: mode == ReclaimMode::Revoke,
         });
-        let timeout = match mode {
-            ReclaimMode::UnusedOnly => RPC_TIMEOUT,
-            ReclaimMode::Revoke => LONG_POLL_TIMEOUT,
-        };
 
-        match self.mesh.call(peer, &request, timeout).await {
-            PermitsReply::Returned { used } => Some(used),
+        match self.mesh.call(peer, &request, RPC_TIMEOUT).await {
+            PermitsReply::Returned { unreturned } => Some(unreturned),
             _ => None,
         }
     }
@@ -617,8 +612,8 @@ impl PermitBroker {
         let mut to_reclaim = Vec::new();
         for function in to_rebalance.iter().filter_map(|id| self.function(id)) {
             let mut ledger = function.limits().lock();
-            if !function.limits().has_waiters() && !ledger.needs_borrowed() {
-                ledger.release_all_borrowed();
+            if !function.limits().has_waiters() {
+                ledger.revoke_unused();
             }
 
             let has_transferred = ledger.has_transferred();
@@ -718,26 +713,25 @@ impl PermitBroker {
             return PermitsReply::Refused;
         };
         // If this future is dropped during the wait, the next rebalance restores the permit.
-        self.to_rebalance.lock().insert(function.id.clone());
-        self.wait_until_within_limits(&function.id).await;
+        let _reservation_guard = OnDrop(|| {
+            function.limits().lock().cancel(permit);
+            self.to_rebalance.lock().insert(function.id.clone());
+        });
+        while function.limits().lock().is_draining(permit) {
+            tokio::time::sleep(IN_FLIGHT_POLL).await;
+        }
 
-        // The reservation is void if a reclaim has made the permit usable here again, or if the
-        // set of gateways has changed.
-        let is_still_reserved = self.registry.while_shared_by(gateways, || {
+        let transferred = self.registry.while_shared_by(gateways, || {
             let mut ledger = function.limits().lock();
-            ledger.record_transfer(to);
             // The permit is now in transit, so any later reclaim must make the peer discard it.
             drop(unanswered_guard);
-            ledger.reclaim_count() == permit.reclaim_count
+            ledger.transfer(permit, to)
         });
-        // A rebalance during the wait may have taken the function out of this set.
-        self.to_rebalance.lock().insert(function.id.clone());
-
-        match is_still_reserved {
-            Some(true) => PermitsReply::Transferred {
-                pod: pod_name(&function, permit.scope),
+        match transferred.flatten() {
+            Some(scope) => PermitsReply::Transferred {
+                pod: pod_name(&function, scope),
             },
-            Some(false) | None => PermitsReply::Refused,
+            None => PermitsReply::Refused,
         }
     }
 
@@ -747,11 +741,11 @@ impl PermitBroker {
         gateways: &Gateways,
         function: &Arc<Function>,
         request: &BorrowRequest,
-    ) -> Option<ReservedPermit> {
+    ) -> Option<ReservationId> {
         if let Some(permit) = self.try_reserve(gateways, function, request) {
             return Some(permit);
         }
-        if !request.is_starved || !function.limits().lock().has_transferred() {
+        if !request.is_starved || !has_transferred(function) {
             return None;
         }
 
@@ -768,7 +762,7 @@ impl PermitBroker {
         gateways: &Gateways,
         function: &Function,
         request: &BorrowRequest,
-    ) -> Option<ReservedPermit> {
+    ) -> Option<ReservationId> {
         let shortage = Shortage {
             per_function: request.per_function,
             per_pod: request.per_pod,
@@ -783,25 +777,11 @@ impl PermitBroker {
         };
 
         self.registry.while_shared_by(gateways, || {
-            let mut ledger = function.limits().lock();
-            let scope = ledger.reserve(&shortage, mode)?;
-            Some(ReservedPermit {
-                scope,
-                reclaim_count: ledger.reclaim_count(),
-            })
+            function.limits().lock().reserve(&shortage, mode)
         })?
     }
 
-    /// Waits until the in-flight requests fit the remaining permits.
-    async fn wait_until_within_limits(&self, id: &FunctionId) {
-        while let Some(function) = self.function(id)
-            && function.limits().is_overcommitted()
-        {
-            tokio::time::sleep(IN_FLIGHT_POLL).await;
-        }
-    }
-
-    /// Reports the functions for which this gateway still uses permits of `owner` (rule 2).
+    /// Reports the permits of `owner` that this gateway still has (rule 2).
     async fn confirm_return(&self, owner: &Arc<str>, request: ReturnRequest) -> PermitsReply {
         if request.waits {
             let releases = request
@@ -818,12 +798,16 @@ impl PermitBroker {
             !is_reclaimed || request.unanswered.contains(number)
         });
 
-        let mut used = request.functions;
-        used.retain(|id| self.uses_permits_of(owner, id));
-        PermitsReply::Returned { used }
+        let mut unreturned = Vec::new();
+        for id in &request.functions {
+            let permits = self.return_to(owner, id);
+            let fits = permits.len() * request.functions.len() <= REPLY_LIMITS_MAX;
+            unreturned.push(fits.then_some(permits));
+        }
+        PermitsReply::Returned { unreturned }
     }
 
-    /// Releases the permits borrowed from `owner`, and waits until no request uses them.
+    /// Revokes the permits of `owner`, and waits up to [`REVOKE_WAIT`] until no request uses them.
     async fn release_borrowed(&self, owner: &str, id: &FunctionId) {
         if let Some(function) = self.function(id) {
             let has_borrowed = function.limits().lock().has_borrowed_from(owner);
@@ -834,17 +818,20 @@ impl PermitBroker {
 
         // Read the function again, since pods may have been added.
         if let Some(function) = self.function(id) {
-            function.limits().lock().release_borrowed_from(owner);
+            function.limits().lock().revoke_from(owner);
         }
-        self.wait_until_within_limits(id).await;
+
+        let deadline = clock::now() + REVOKE_WAIT;
+        while !self.return_to(owner, id).is_empty() && clock::now() < deadline {
+            tokio::time::sleep(IN_FLIGHT_POLL).await;
+        }
     }
 
-    fn uses_permits_of(&self, owner: &str, id: &FunctionId) -> bool {
-        let Some(function) = self.function(id) else {
-            return false;
-        };
-        let limits = function.limits();
-        limits.lock().has_borrowed_from(owner) || limits.is_overcommitted()
+    fn return_to(&self, owner: &str, id: &FunctionId) -> Vec<UnreturnedPermits> {
+        match self.function(id) {
+            Some(function) => function.limits().lock().return_to(owner),
+            None => Vec::new(),
+        }
     }
 }
 
@@ -854,11 +841,8 @@ impl PeerService for PermitBroker {
     }
 }
 
-fn should_reclaim(function: &Function) -> bool {
-    // An overcommitted function is about to transfer a permit. Cancelling that would starve
-    // the peer.
-    let limits = function.limits();
-    limits.lock().has_transferred() && !limits.is_overcommitted()
+fn has_transferred(function: &Function) -> bool {
+    function.limits().lock().has_transferred()
 }
 
 /// Waits out the time slice while local requests are waiting too, since a permit is idle during

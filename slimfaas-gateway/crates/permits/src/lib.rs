@@ -21,7 +21,7 @@ mod sharing;
 
 pub use allocation::{Allocation, Gateways};
 pub use counter::{ExhaustedLimit, FunctionPermits, Permits};
-pub use ledger::PermitScope;
+pub use ledger::{PermitScope, ReservationId, UnreturnedPermits};
 pub use limits::{FunctionLimits, LedgerGuard, LimitedPod, Reservation, Shortage};
 pub use queue::{SlotQueue, Waiter};
 pub use sharing::PermitSharing;

@@ -8,7 +8,9 @@ use slimfaas_model::spec::ConcurrencyLimits;
 use slimfaas_platform::clock::{self, Instant};
 
 use crate::counter::{FunctionPermits, Permits};
-use crate::ledger::{Borrowed, LimitId, PermitLedger, PermitScope};
+use crate::ledger::{
+    Borrowed, LimitId, PermitLedger, PermitScope, ReservationId, UnreturnedPermits,
+};
 
 /// A ready pod, to which the per-pod limit applies.
 pub trait LimitedPod {
@@ -47,7 +49,7 @@ pub struct Shortage<'a> {
 pub enum Reservation {
     /// Only permits that no request uses.
     FreeOnly,
-    /// Also permits of in-flight requests; see [`FunctionLimits::is_overcommitted`].
+    /// Also permits of in-flight requests; see [`LedgerGuard::is_draining`].
     IncludingUsed,
 }
 
@@ -124,13 +126,6 @@ impl<'a, P: LimitedPod> FunctionLimits<'a, P> {
         shortage.per_pod && pods.all(|pod| pod.permits().usable() == 0)
     }
 
-    /// Returns whether more requests are in flight than there are permits, because permits in use
-    /// were given up.
-    pub fn is_overcommitted(&self) -> bool {
-        self.configured()
-            .any(|(_, permits)| permits.used() > permits.usable())
-    }
-
     /// Returns the pod that the next waiting request must go to. The function's queue comes first,
     /// and accepts any pod.
     fn awaited_pod(&self) -> Option<&'a str> {
@@ -150,7 +145,7 @@ impl<'a, P: LimitedPod> FunctionLimits<'a, P> {
     }
 
     /// Yields each limit that is set, with its permits.
-    fn configured(&self) -> impl Iterator<Item = (LimitId, &'a Permits)> {
+    fn configured(&self) -> impl Iterator<Item = (LimitId<'a>, &'a Permits)> {
         let per_function = self
             .concurrency
             .per_function
@@ -162,7 +157,7 @@ impl<'a, P: LimitedPod> FunctionLimits<'a, P> {
         };
         let per_pod = limited_pods
             .iter()
-            .map(|pod| (LimitId::Endpoint(pod.id()), pod.permits()));
+            .map(|pod| (limit_of(&**pod), pod.permits()));
 
         per_function.into_iter().chain(per_pod)
     }
@@ -185,6 +180,13 @@ impl<'a, P: LimitedPod> FunctionLimits<'a, P> {
     }
 }
 
+fn limit_of(pod: &impl LimitedPod) -> LimitId<'_> {
+    LimitId::Endpoint {
+        id: pod.id(),
+        pod: pod.name(),
+    }
+}
+
 /// Exclusive access to a function's transfers, and to the number of its permits.
 pub struct LedgerGuard<'a, P> {
     limits: FunctionLimits<'a, P>,
@@ -199,12 +201,6 @@ impl<P: LimitedPod> LedgerGuard<'_, P> {
         self.ledger.transfer_count
     }
 
-    /// Returns the number of reclaims so far. A reclaim cancels the transfers of permits that were
-    /// reserved before it.
-    pub fn reclaim_count(&self) -> u64 {
-        self.ledger.reclaim_count
-    }
-
     /// Returns the peers that may be using permits of this gateway.
     pub fn borrowers(&self) -> &BTreeSet<Arc<str>> {
         &self.ledger.borrowers
@@ -215,13 +211,19 @@ impl<P: LimitedPod> LedgerGuard<'_, P> {
         if !self.ledger.borrowers.is_empty() {
             return true;
         }
-        self.limits.configured().any(|(limit, permits)| {
-            permits.usable() < permits.owned() + self.ledger.borrowed_under(limit)
-        })
+        self.limits
+            .configured()
+            .any(|(limit, permits)| permits.usable() < self.usable_without(0, limit, permits))
+    }
+
+    /// Returns the number of usable permits if peers have `lent` of the owned ones.
+    fn usable_without(&self, lent: u32, limit: LimitId<'_>, permits: &Permits) -> u32 {
+        let absent = lent.saturating_add(self.ledger.reserved_under(limit));
+        permits.owned().saturating_sub(absent) + self.ledger.borrowed_under(limit)
     }
 
     /// Reserves an owned permit for a transfer, or returns `None` if none is available.
-    pub fn reserve(&mut self, wanted: &Shortage<'_>, mode: Reservation) -> Option<PermitScope> {
+    pub fn reserve(&mut self, wanted: &Shortage<'_>, mode: Reservation) -> Option<ReservationId> {
         let per_function = &self.limits.function.per_function;
         if wanted.per_function && self.spare(LimitId::Function, per_function, mode) == 0 {
             return None;
@@ -238,12 +240,16 @@ impl<P: LimitedPod> LedgerGuard<'_, P> {
             endpoint,
         };
         self.limits.add_usable(scope, -1);
-        Some(scope)
+
+        self.ledger.reservation_count += 1;
+        let id = ReservationId(self.ledger.reservation_count);
+        self.ledger.reserved.insert(id, scope);
+        Some(id)
     }
 
     fn endpoint_with_most_spare(&self, name: Option<&str>, mode: Reservation) -> Option<u64> {
         let candidates = self.limits.eligible_pods(name).map(|pod| {
-            let spare = self.spare(LimitId::Endpoint(pod.id()), pod.permits(), mode);
+            let spare = self.spare(limit_of(&**pod), pod.permits(), mode);
             (pod.id(), spare)
         });
         let (endpoint, _) = candidates
@@ -253,7 +259,7 @@ impl<P: LimitedPod> LedgerGuard<'_, P> {
     }
 
     /// Counts the permits that may be transferred. Borrowed ones are never passed on.
-    fn spare(&self, limit: LimitId, permits: &Permits, mode: Reservation) -> u32 {
+    fn spare(&self, limit: LimitId<'_>, permits: &Permits, mode: Reservation) -> u32 {
         let borrowed = self.ledger.borrowed_under(limit);
         let kept = match mode {
             Reservation::FreeOnly => borrowed.max(permits.used()),
@@ -262,21 +268,54 @@ impl<P: LimitedPod> LedgerGuard<'_, P> {
         permits.usable().saturating_sub(kept)
     }
 
-    /// Records that a reserved permit is sent to a peer.
-    pub fn record_transfer(&mut self, to: &Arc<str>) {
-        self.ledger.transfer_count += 1;
-        self.ledger.borrowers.insert(Arc::clone(to));
+    /// Returns whether a request in flight still needs a reserved permit.
+    pub fn is_draining(&self, id: ReservationId) -> bool {
+        let scope = self.ledger.reserved.get(&id);
+        scope.is_some_and(|scope| self.is_needed(*scope))
     }
 
-    /// Makes all owned permits usable again. Every borrower must have confirmed that it uses none
-    /// of them.
-    pub fn reclaim(&mut self) {
-        self.ledger.reclaim_count += 1;
-        self.ledger.borrowers.clear();
+    /// Returns whether the requests in flight would exceed the permits without this draining one.
+    fn is_needed(&self, scope: PermitScope) -> bool {
+        self.limits.configured().any(|(limit, permits)| {
+            scope.includes(limit)
+                && permits.used() >= permits.usable() + self.ledger.draining_under(limit)
+        })
+    }
+
+    /// Records that a reserved permit is sent to a peer. Returns `None` if it is still draining,
+    /// or if a change of the gateways has cancelled the reservation.
+    pub fn transfer(&mut self, id: ReservationId, to: &Arc<str>) -> Option<PermitScope> {
+        if self.is_draining(id) {
+            return None;
+        }
+        let scope = self.ledger.reserved.remove(&id)?;
+
+        self.ledger.transfer_count += 1;
+        self.ledger.borrowers.insert(Arc::clone(to));
+        Some(scope)
+    }
+
+    /// Cancels a reservation. The next reclaim makes its permit usable again.
+    pub fn cancel(&mut self, id: ReservationId) {
+        self.ledger.reserved.remove(&id);
+    }
+
+    /// Makes the owned permits usable again, except `unreturned`, which must have the replies of
+    /// all borrowers.
+    pub fn reclaim(&mut self, unreturned: &[UnreturnedPermits]) {
+        if unreturned.is_empty() {
+            self.ledger.borrowers.clear();
+        }
         self.ledger.received_at = Some(clock::now());
 
         for (limit, permits) in self.limits.configured() {
-            permits.set_usable(permits.owned() + self.ledger.borrowed_under(limit));
+            let pod = limit.pod_digest();
+            let of_limit = unreturned.iter().filter(|lent| lent.pod == pod);
+            let lent = of_limit.map(|lent| lent.count).fold(0, u32::saturating_add);
+
+            // A concurrent reclaim may have applied newer replies.
+            let usable = self.usable_without(lent, limit, permits);
+            permits.set_usable(usable.max(permits.usable()));
         }
     }
 
@@ -287,22 +326,26 @@ impl<P: LimitedPod> LedgerGuard<'_, P> {
         }
     }
 
-    /// Forgets all transfers, because the function has no limit any more.
+    /// Forgets all transfers.
     pub(crate) fn clear(&mut self) {
         self.ledger.borrowed.clear();
+        self.ledger.revoked.clear();
+        self.ledger.reserved.clear();
         self.ledger.borrowers.clear();
     }
 
     /// Starts over after the set of gateways has changed.
     pub(crate) fn restart_with(&mut self, peers: BTreeSet<Arc<str>>) {
         // The owners of borrowed permits may have left.
-        self.release_all_borrowed();
+        for permit in &self.ledger.borrowed {
+            self.limits.add_usable(permit.scope, -1);
+        }
+        self.clear();
 
         // Any peer may hold a part of the new share. Reclaims and transfers in progress are
         // cancelled.
         self.ledger.borrowers = peers;
         self.ledger.transfer_count += 1;
-        self.ledger.reclaim_count += 1;
     }
 }
 
@@ -326,13 +369,6 @@ impl<P: LimitedPod> LedgerGuard<'_, P> {
             .any(|borrowed| *borrowed.from == *peer)
     }
 
-    /// Returns whether in-flight requests use borrowed permits.
-    pub fn needs_borrowed(&self) -> bool {
-        self.limits.configured().any(|(limit, permits)| {
-            permits.used() + self.ledger.borrowed_under(limit) > permits.usable()
-        })
-    }
-
     /// Adds a permit that the peer `from` has transferred to this gateway.
     pub fn add_borrowed(&mut self, from: &Arc<str>, scope: PermitScope) {
         self.ledger.borrowed.push(Borrowed {
@@ -343,18 +379,55 @@ impl<P: LimitedPod> LedgerGuard<'_, P> {
         self.limits.add_usable(scope, 1);
     }
 
-    /// Releases the permits borrowed from `peer`.
-    pub fn release_borrowed_from(&mut self, peer: &str) {
-        let borrowed = &mut self.ledger.borrowed;
-        for permit in borrowed.extract_if(.., |permit| *permit.from == *peer) {
-            self.limits.add_usable(permit.scope, -1);
+    /// Stops admitting requests under the permits of `owner`.
+    pub fn revoke_from(&mut self, owner: &str) {
+        self.revoke(|_, permit| *permit.from == *owner);
+    }
+
+    /// Stops admitting requests under the borrowed permits that are free.
+    pub fn revoke_unused(&mut self) {
+        self.revoke(|limits, permit| {
+            let mut all = limits.configured();
+            !all.any(|(limit, permits)| permit.scope.includes(limit) && permits.is_exhausted())
+        });
+    }
+
+    fn revoke(&mut self, is_chosen: impl Fn(&FunctionLimits<'_, P>, &Borrowed) -> bool) {
+        for permit in std::mem::take(&mut self.ledger.borrowed) {
+            if is_chosen(&self.limits, &permit) {
+                self.limits.add_usable(permit.scope, -1);
+                self.ledger.revoked.push(permit);
+            } else {
+                self.ledger.borrowed.push(permit);
+            }
         }
     }
 
-    /// Releases the permits borrowed from all peers.
-    pub fn release_all_borrowed(&mut self) {
-        for permit in self.ledger.borrowed.drain(..) {
-            self.limits.add_usable(permit.scope, -1);
+    /// Gives up the revoked permits of `owner` that no request needs, and counts its other ones.
+    ///
+    /// Requests that began before the gateways or the limits changed may exceed all permits. They
+    /// count for each owner, since they may use the permits of any.
+    pub fn return_to(&mut self, owner: &str) -> Vec<UnreturnedPermits> {
+        for index in (0..self.ledger.revoked.len()).rev() {
+            let permit = &self.ledger.revoked[index];
+            if *permit.from == *owner && !self.is_needed(permit.scope) {
+                self.ledger.revoked.swap_remove(index);
+            }
         }
+
+        let mut unreturned = Vec::new();
+        for (limit, permits) in self.limits.configured() {
+            let all = self.ledger.borrowed.iter().chain(&self.ledger.revoked);
+            let of_owner = all.filter(|permit| *permit.from == *owner);
+            let covered = permits.usable() + self.ledger.draining_under(limit);
+            let excess = permits.used().saturating_sub(covered);
+
+            let count = limit.count(of_owner.map(|permit| permit.scope)) + excess;
+            if count > 0 {
+                let pod = limit.pod_digest();
+                unreturned.push(UnreturnedPermits { pod, count });
+            }
+        }
+        unreturned
     }
 }

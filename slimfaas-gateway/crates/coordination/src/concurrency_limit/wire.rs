@@ -3,13 +3,14 @@
 use bytes::Bytes;
 use slimfaas_model::codec::{Codec, record, tagged};
 use slimfaas_model::function::FunctionId;
+use slimfaas_permits::UnreturnedPermits;
 
 tagged! {
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub(super) enum PermitsRequest {
         /// Requests the transfer of one permit.
         Borrow(BorrowRequest) = 1,
-        /// Requests confirmation that the receiver uses none of the sender's permits.
+        /// Asks which of the sender's permits the receiver still has.
         Return(ReturnRequest) = 2,
         /// Probes a route.
         Ping = 3,
@@ -57,8 +58,8 @@ record! {
         /// Numbers of the receiver's borrow requests that the sender has not answered yet. The
         /// receiver must discard replies to any other request.
         pub(super) unanswered: Vec<u64>,
-        /// Requests are waiting on the sender: the receiver must release the permits, and reply
-        /// once they are unused.
+        /// Requests are waiting on the sender: the receiver must admit no further request under
+        /// the permits.
         pub(super) waits: bool,
     }
 }
@@ -71,8 +72,9 @@ tagged! {
         /// One permit is transferred. `pod` names the pod if the permit counts against a per-pod
         /// limit.
         Transferred { pod: Option<String> } = 1,
-        /// The sender's permits are unused, except those of the functions in `used`.
-        Returned { used: Vec<FunctionId> } = 2,
+        /// The sender's permits have returned, except these. Each function of the request has an
+        /// entry, which is `None` if its list would not fit into the reply.
+        Returned { unreturned: Vec<Option<Vec<UnreturnedPermits>>> } = 2,
         /// The probe has reached its target.
         Pong = 3,
         /// A hop of the route did not reply.

@@ -1,12 +1,16 @@
 //! `store.redb`: the replicated state. Its tables share one redb table, with their number as the
 //! first byte of each key, so that a commit writes fewer pages. A snapshot is received into the
 //! table of the next generation.
+//!
+//! Most entries rewrite the same few counters. Those rows are buffered, and written once for each
+//! transaction.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use redb::{ReadOnlyTable, TableHandle, WriteTransaction};
+use redb::{ReadOnlyTable, ReadableTable, TableHandle, WriteTransaction};
 use slimfaas_model::codec::Reader;
 
 use super::database::{self, CHECKSUM_MISMATCH, Database, ReadTable, TableName, WriteTable};
@@ -22,6 +26,29 @@ const GENERATION: &str = "generation";
 
 /// Key of the [`StateProgress`], above those of all tables.
 const PROGRESS: &[u8] = &[0xff];
+
+/// Tables whose rows are usually rewritten or removed by one of the next entries.
+const BUFFERED_TABLES: [StateTable; 8] = [
+    StateTable::Meta,
+    StateTable::Functions,
+    StateTable::Nodes,
+    StateTable::Held,
+    StateTable::Replies,
+    StateTable::Holdings,
+    StateTable::Flows,
+    StateTable::Turns,
+];
+
+/// Maximum number of buffered rows. Further ones are written at once.
+const BUFFERED_ROWS_MAX: usize = 512;
+
+/// A row that [`StateGeneration::save`] has yet to write.
+struct BufferedRow {
+    /// The value with its checksum.
+    sealed: Vec<u8>,
+    /// The database has an older value.
+    is_stored: bool,
+}
 
 /// The position of a state in the log.
 #[derive(Clone, Debug, Default)]
@@ -57,6 +84,7 @@ pub(super) struct StateGeneration {
     pub(super) progress: StateProgress,
     log: Arc<LogDatabase>,
     cache: EntryCache,
+    buffered: BTreeMap<Vec<u8>, BufferedRow>,
 }
 
 impl StateGeneration {
@@ -67,6 +95,7 @@ impl StateGeneration {
             progress: StateProgress::default(),
             log,
             cache: EntryCache::default(),
+            buffered: BTreeMap::new(),
         }
     }
 
@@ -87,7 +116,7 @@ impl StateGeneration {
         })
     }
 
-    /// Stores the progress. Every transaction that changed the state must do so.
+    /// Stores the progress and the buffered rows. Every transaction that changed the state must do so.
     pub(super) fn save(&mut self, transaction: &WriteTransaction) -> Result<()> {
         let StateProgress {
             applied,
@@ -101,7 +130,13 @@ impl StateGeneration {
             writer.option(purged.as_ref(), wire::write_log_id);
             writer.fixed(*digest);
         });
-        database::put_value(&mut self.tables(transaction)?.table, PROGRESS, &row)
+
+        let buffered = std::mem::take(&mut self.buffered);
+        let mut table = self.tables(transaction)?.table;
+        for (key, row) in buffered {
+            table.insert(&*key, &*row.sealed)?;
+        }
+        database::put_value(&mut table, PROGRESS, &row)
     }
 
     /// Makes this the current generation, and deletes all others.
@@ -125,6 +160,26 @@ pub(super) struct StateTables<'t> {
 }
 
 impl StateTables<'_> {
+    /// Buffers or writes a row, and returns the checksum of its former value.
+    fn replace(&mut self, of: StateTable, key: Vec<u8>, sealed: Vec<u8>) -> Result<Option<u32>> {
+        let buffered = &mut self.generation.buffered;
+        if let Some(row) = buffered.get_mut(&key) {
+            let former = std::mem::replace(&mut row.sealed, sealed);
+            return Ok(Some(database::stored_checksum(&former)));
+        }
+
+        let changes_soon = self.applying.is_some() && BUFFERED_TABLES.contains(&of);
+        let former = if changes_soon && buffered.len() < BUFFERED_ROWS_MAX {
+            let former = self.table.get(&*key)?;
+            let is_stored = former.is_some();
+            buffered.insert(key, BufferedRow { sealed, is_stored });
+            former
+        } else {
+            self.table.insert(&*key, &*sealed)?
+        };
+        Ok(former.map(|former| database::stored_checksum(former.value())))
+    }
+
     fn update_digest(&mut self, removed: Option<u32>, added: u32) {
         let digest = &mut self.generation.progress.digest;
         *digest = digest
@@ -195,13 +250,14 @@ fn verified(of: StateTable, whole_key: &[u8], stored: Vec<u8>) -> Result<Bytes> 
         .ok_or_else(|| TableError::corrupt(of, &whole_key[1..], CHECKSUM_MISMATCH))
 }
 
-fn value(table: &impl ReadTable, of: StateTable, key: &[u8]) -> Result<Option<Bytes>> {
-    let key = key_in(of, key);
+fn value(table: &impl ReadTable, of: StateTable, whole_key: &[u8]) -> Result<Option<Bytes>> {
     let stored = match of {
-        StateTable::Requests => database::read_parts(table, &key)?,
-        _ => table.get(&*key)?.map(|stored| stored.value().to_vec()),
+        StateTable::Requests => database::read_parts(table, whole_key)?,
+        _ => table.get(whole_key)?.map(|stored| stored.value().to_vec()),
     };
-    stored.map(|stored| verified(of, &key, stored)).transpose()
+    stored
+        .map(|stored| verified(of, whole_key, stored))
+        .transpose()
 }
 
 fn first(table: &impl ReadTable, of: StateTable, from: &[u8]) -> Result<Option<Row>> {
@@ -225,11 +281,25 @@ fn first(table: &impl ReadTable, of: StateTable, from: &[u8]) -> Result<Option<R
 
 impl TableReader for StateTables<'_> {
     fn value(&self, table: StateTable, key: &[u8]) -> Result<Option<Bytes>> {
-        value(&self.table, table, key)
+        let key = key_in(table, key);
+        match self.generation.buffered.get(&key) {
+            Some(row) => verified(table, &key, row.sealed.clone()).map(Some),
+            None => value(&self.table, table, &key),
+        }
     }
 
     fn first(&self, table: StateTable, from: &[u8]) -> Result<Option<Row>> {
-        first(&self.table, table, from)
+        let stored = first(&self.table, table, from)?;
+
+        let mut buffered = self.generation.buffered.range(key_in(table, from)..);
+        if let Some((whole_key, row)) = buffered.next()
+            && let Some(key) = whole_key.strip_prefix(&[table as u8])
+            && stored.as_ref().is_none_or(|(other, _)| key <= &other[..])
+        {
+            let value = verified(table, whole_key, row.sealed.clone())?;
+            return Ok(Some((key.to_vec(), value)));
+        }
+        Ok(stored)
     }
 
     fn entry(&self, index: u64) -> Result<Option<Bytes>> {
@@ -247,12 +317,10 @@ impl Tables for StateTables<'_> {
             return database::put_parts(&mut self.table, &key, value);
         }
 
-        let stored = database::sealed(&key, value);
-        let former = self
-            .table
-            .insert(&*key, &*stored)?
-            .map(|former| database::stored_checksum(former.value()));
-        self.update_digest(former, database::stored_checksum(&stored));
+        let sealed = database::sealed(&key, value);
+        let checksum = database::stored_checksum(&sealed);
+        let former = self.replace(table, key, sealed)?;
+        self.update_digest(former, checksum);
         Ok(())
     }
 
@@ -260,6 +328,14 @@ impl Tables for StateTables<'_> {
         let key = key_in(table, key);
         if table == StateTable::Requests {
             return database::remove_parts(&mut self.table, &key);
+        }
+
+        if let Some(row) = self.generation.buffered.remove(&key) {
+            self.update_digest(Some(database::stored_checksum(&row.sealed)), 0);
+            if row.is_stored {
+                self.table.remove(&*key)?;
+            }
+            return Ok(());
         }
 
         let former = self
@@ -283,7 +359,7 @@ impl Tables for StateTables<'_> {
 
 impl TableReader for StateImage {
     fn value(&self, table: StateTable, key: &[u8]) -> Result<Option<Bytes>> {
-        value(&self.table, table, key)
+        value(&self.table, table, &key_in(table, key))
     }
 
     fn first(&self, table: StateTable, from: &[u8]) -> Result<Option<Row>> {

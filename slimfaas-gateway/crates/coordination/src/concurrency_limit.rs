@@ -153,7 +153,7 @@ struct PendingReclaim {
 enum ReclaimMode {
     /// Borrowers answer at once, and keep the permits that they need.
     UnusedOnly,
-    /// Borrowers give up all permits, and wait up to [`REVOKE_WAIT`] for their requests.
+    /// Borrowers admit no further requests, and wait up to [`REVOKE_WAIT`] for those in flight.
     Revoke,
 }
 
@@ -281,7 +281,18 @@ impl PermitBroker {
         for id in self.limited_functions() {
             self.note_if_awaited(&id);
         }
-        self.resolve_shortages(&gateways).await;
+
+        let rebalance = async {
+            loop {
+                tokio::time::sleep(REBALANCE_INTERVAL).await;
+                self.rebalance(&gateways).await;
+            }
+        };
+        tokio::select! {
+            biased; // waiting calls first
+            () = self.resolve_shortages(&gateways) => {}
+            () = rebalance => {}
+        }
     }
 
     /// Waits until every peer uses the same set of gateways, and so has shrunk its shares.
@@ -299,8 +310,7 @@ impl PermitBroker {
         reply.await.is_some()
     }
 
-    /// Runs one acquisition for each function that lacks permits, and rebalances when idle; never
-    /// returns.
+    /// Runs one acquisition for each function that lacks permits; never returns.
     async fn resolve_shortages(self: &Arc<Self>, gateways: &Gateways) {
         let mut tasks = JoinSet::new();
         let mut acquiring = BTreeSet::new();
@@ -321,7 +331,6 @@ impl PermitBroker {
                         self.note_if_awaited(&id);
                     }
                 }
-                () = tokio::time::sleep(REBALANCE_INTERVAL) => self.rebalance(gateways).await,
             }
         }
     }
@@ -541,7 +550,7 @@ impl PermitBroker {
         for (lent, reply) in by_borrower.values().zip(replies) {
             let mut lists = reply.into_iter().flatten();
             for id in lent {
-                let Some(Some(unreturned)) = lists.next() else {
+                let Some(unreturned) = lists.next() else {
                     // The borrower may use everything that it was lent.
                     reclaims.remove(id);
                     continue;
@@ -582,7 +591,7 @@ impl PermitBroker {
         peer: &Arc<str>,
         functions: Vec<FunctionId>,
         mode: ReclaimMode,
-    ) -> Option<Vec<Option<Vec<UnreturnedPermits>>>> {
+    ) -> Option<Vec<Vec<UnreturnedPermits>>> {
         let request = PermitsRequest::Return(ReturnRequest {
             gateways: joined_names(gateways),
             functions,
@@ -712,12 +721,15 @@ impl PermitBroker {
         let Some(permit) = self.reserve(gateways, &function, &request).await else {
             return PermitsReply::Refused;
         };
-        // If this future is dropped during the wait, the next rebalance restores the permit.
+        // This future is dropped if the peer stops waiting.
         let _reservation_guard = OnDrop(|| {
             function.limits().lock().cancel(permit);
+            function.limits().notify_waiters();
             self.to_rebalance.lock().insert(function.id.clone());
         });
         while function.limits().lock().is_draining(permit) {
+            let pod = request.pod.as_deref();
+            function.limits().lock().move_to_free_pod(permit, pod);
             tokio::time::sleep(IN_FLIGHT_POLL).await;
         }
 
@@ -784,10 +796,7 @@ impl PermitBroker {
     /// Reports the permits of `owner` that this gateway still has (rule 2).
     async fn confirm_return(&self, owner: &Arc<str>, request: ReturnRequest) -> PermitsReply {
         if request.waits {
-            let releases = request
-                .functions
-                .iter()
-                .map(|id| self.release_borrowed(owner, id));
+            let releases = request.functions.iter().map(|id| self.revoke(owner, id));
             join_all(releases).await;
         }
 
@@ -799,16 +808,20 @@ impl PermitBroker {
         });
 
         let mut unreturned = Vec::new();
+        let mut limits = 0;
         for id in &request.functions {
             let permits = self.return_to(owner, id);
-            let fits = permits.len() * request.functions.len() <= REPLY_LIMITS_MAX;
-            unreturned.push(fits.then_some(permits));
+            limits += permits.len();
+            if limits > REPLY_LIMITS_MAX {
+                break;
+            }
+            unreturned.push(permits);
         }
         PermitsReply::Returned { unreturned }
     }
 
     /// Revokes the permits of `owner`, and waits up to [`REVOKE_WAIT`] until no request uses them.
-    async fn release_borrowed(&self, owner: &str, id: &FunctionId) {
+    async fn revoke(&self, owner: &str, id: &FunctionId) {
         if let Some(function) = self.function(id) {
             let has_borrowed = function.limits().lock().has_borrowed_from(owner);
             if has_borrowed {
@@ -822,7 +835,11 @@ impl PermitBroker {
         }
 
         let deadline = clock::now() + REVOKE_WAIT;
-        while !self.return_to(owner, id).is_empty() && clock::now() < deadline {
+        while clock::now() < deadline {
+            let unreturned = self.return_to(owner, id);
+            if unreturned.is_empty() {
+                break;
+            }
             tokio::time::sleep(IN_FLIGHT_POLL).await;
         }
     }

@@ -75,6 +75,18 @@ impl LimitId<'_> {
 }
 
 impl PermitScope {
+    pub(crate) const FUNCTION: Self = Self {
+        per_function: true,
+        endpoint: None,
+    };
+
+    pub(crate) fn of_endpoint(id: u64) -> Self {
+        Self {
+            per_function: false,
+            endpoint: Some(id),
+        }
+    }
+
     pub(crate) fn includes(self, limit: LimitId<'_>) -> bool {
         match limit {
             LimitId::Function => self.per_function,

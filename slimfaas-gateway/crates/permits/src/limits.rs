@@ -295,9 +295,34 @@ impl<P: LimitedPod> LedgerGuard<'_, P> {
         Some(scope)
     }
 
-    /// Cancels a reservation. The next reclaim makes its permit usable again.
+    /// Moves a reservation from a busy pod to a free one, unless it must be for the pod `name`.
+    pub fn move_to_free_pod(&mut self, id: ReservationId, name: Option<&str>) {
+        if let Some(mut scope) = self.ledger.reserved.get(&id).copied()
+            && let Some(busy) = scope.endpoint.map(PermitScope::of_endpoint)
+            && self.is_needed(busy)
+            && let Some(free) = self.endpoint_with_most_spare(name, Reservation::FreeOnly)
+        {
+            self.limits.add_usable(PermitScope::of_endpoint(free), -1);
+            scope.endpoint = Some(free);
+            self.ledger.reserved.insert(id, scope);
+            self.restore(busy);
+        }
+    }
+
+    /// Cancels a reservation, unless its permit was transferred.
     pub fn cancel(&mut self, id: ReservationId) {
-        self.ledger.reserved.remove(&id);
+        if let Some(scope) = self.ledger.reserved.remove(&id) {
+            self.restore(scope);
+        }
+    }
+
+    /// Makes a permit that was reserved usable, unless its limit was lowered meanwhile.
+    fn restore(&self, scope: PermitScope) {
+        for (limit, permits) in self.limits.configured() {
+            if scope.includes(limit) && permits.usable() < self.usable_without(0, limit, permits) {
+                permits.set_usable(permits.usable() + 1);
+            }
+        }
     }
 
     /// Makes the owned permits usable again, except `unreturned`, which must have the replies of
@@ -314,8 +339,9 @@ impl<P: LimitedPod> LedgerGuard<'_, P> {
             let lent = of_limit.map(|lent| lent.count).fold(0, u32::saturating_add);
 
             // A concurrent reclaim may have applied newer replies.
-            let usable = self.usable_without(lent, limit, permits);
-            permits.set_usable(usable.max(permits.usable()));
+            let least = self.usable_without(lent, limit, permits);
+            let most = self.usable_without(0, limit, permits);
+            permits.set_usable(permits.usable().clamp(least, most));
         }
     }
 
@@ -328,7 +354,7 @@ impl<P: LimitedPod> LedgerGuard<'_, P> {
 
     /// Forgets all transfers.
     pub(crate) fn clear(&mut self) {
-        self.ledger.borrowed.clear();
+        self.revoke(|_, _| true);
         self.ledger.revoked.clear();
         self.ledger.reserved.clear();
         self.ledger.borrowers.clear();
@@ -337,9 +363,6 @@ impl<P: LimitedPod> LedgerGuard<'_, P> {
     /// Starts over after the set of gateways has changed.
     pub(crate) fn restart_with(&mut self, peers: BTreeSet<Arc<str>>) {
         // The owners of borrowed permits may have left.
-        for permit in &self.ledger.borrowed {
-            self.limits.add_usable(permit.scope, -1);
-        }
         self.clear();
 
         // Any peer may hold a part of the new share. Reclaims and transfers in progress are
@@ -371,10 +394,14 @@ impl<P: LimitedPod> LedgerGuard<'_, P> {
 
     /// Adds a permit that the peer `from` has transferred to this gateway.
     pub fn add_borrowed(&mut self, from: &Arc<str>, scope: PermitScope) {
-        self.ledger.borrowed.push(Borrowed {
-            from: Arc::clone(from),
-            scope,
-        });
+        // Each limit has an entry, since requests may come to need only one of them.
+        let per_function = scope.per_function.then_some(PermitScope::FUNCTION);
+        let per_pod = scope.endpoint.map(PermitScope::of_endpoint);
+        for scope in per_function.into_iter().chain(per_pod) {
+            let from = Arc::clone(from);
+            self.ledger.borrowed.push(Borrowed { from, scope });
+        }
+
         self.ledger.received_at = Some(clock::now());
         self.limits.add_usable(scope, 1);
     }

@@ -72,9 +72,9 @@ tagged! {
         /// One permit is transferred. `pod` names the pod if the permit counts against a per-pod
         /// limit.
         Transferred { pod: Option<String> } = 1,
-        /// The sender's permits have returned, except these. Each function of the request has an
-        /// entry, which is `None` if its list would not fit into the reply.
-        Returned { unreturned: Vec<Option<Vec<UnreturnedPermits>>> } = 2,
+        /// The sender's permits have returned, except these. The lists are in the order of the
+        /// request's functions, and end early if the reply is full.
+        Returned { unreturned: Vec<Vec<UnreturnedPermits>> } = 2,
         /// The probe has reached its target.
         Pong = 3,
         /// A hop of the route did not reply.

@@ -3,7 +3,7 @@
 //! `concurrency_limit` are the production code.
 //!
 //! Short random faults come first. Then a link, and finally a gateway, fail for longer than any
-//! timeout of that code. Last, calls of any length must leave no permit idle.
+//! timeout of that code.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -555,6 +555,17 @@ async fn simulate(rng: SharedRng) -> Result<()> {
         .await
         .map_err(|error| anyhow!("{error:#}\n{}", describe(&fleet.gateways)))?;
     check_recovery(&world, &fleet.gateways).await?;
+    check_permits_return(&mut fleet.gateways).await
+}
+
+/// Checks that calls of any length leave no permit idle, on three gateways without faults.
+pub fn run_long_calls(seed: u64) -> Result<()> {
+    let rng = SharedRng::new(seed);
+    runtime(&rng).block_on(simulate_long_calls(rng))
+}
+
+async fn simulate_long_calls(rng: SharedRng) -> Result<()> {
+    let mut fleet = Fleet::start(&Arc::new(World::new(rng)));
     check_permits_return(&mut fleet.gateways).await?;
 
     for function in &FUNCTIONS {

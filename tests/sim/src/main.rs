@@ -96,7 +96,7 @@ fn main() -> ExitCode {
 fn simulate_limits(seeds: Range<u64>) -> u64 {
     let mut failed = 0;
     for seed in seeds {
-        if let Err(error) = limits::run(seed) {
+        if let Err(error) = limits::run_long_calls(seed).and_then(|()| limits::run(seed)) {
             print_line(&format!("seed {seed}: {error}"));
             failed += 1;
         }

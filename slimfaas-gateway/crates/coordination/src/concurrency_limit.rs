@@ -36,7 +36,7 @@ use slimfaas_peer::{
     CallError, CallKind, NotDone, PeerClient, PeerService, ServiceError, ServiceFuture,
 };
 use slimfaas_permits::{
-    Gateways, PermitScope, Reservation, ReservationId, Shortage, UnreturnedPermits,
+    ExhaustedLimit, Gateways, PermitScope, Reservation, ReservationId, UnreturnedPermits,
 };
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_platform::{drain, workers};
@@ -364,12 +364,19 @@ impl PermitBroker {
             return id;
         };
 
-        let borrows = gateways
-            .others()
-            .map(|peer| self.borrow_from(&gateways, peer, &id));
+        let Some(function) = self.function(&id) else {
+            return id;
+        };
+
+        // A request for one kind of permit may wait for long, and must not delay the other kind.
+        let mut borrows = Vec::new();
+        for limit in function.limits().kinds() {
+            let peers = gateways.others();
+            borrows.extend(peers.map(|peer| self.borrow_from(&gateways, peer, &id, limit)));
+        }
         tokio::select! {
             () = self.waiters_served(&id) => {}
-            _ = join_all(borrows) => {}
+            _ = join_all(borrows), if function.is_limited() => {}
             () = self.reclaim(&gateways, &id) => {}
             // Yield to other functions.
             () = tokio::time::sleep(LONG_POLL_TIMEOUT) => {}
@@ -387,10 +394,16 @@ impl PermitBroker {
     }
 
     /// Borrows permits from one peer, one at a time; never returns.
-    async fn borrow_from(&self, gateways: &Gateways, peer: &Arc<str>, id: &FunctionId) {
+    async fn borrow_from(
+        &self,
+        gateways: &Gateways,
+        peer: &Arc<str>,
+        id: &FunctionId,
+        limit: ExhaustedLimit,
+    ) {
         let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         loop {
-            let Some(request) = self.borrow_request(gateways, id) else {
+            let Some(request) = self.borrow_request(gateways, id, limit) else {
                 tokio::time::sleep(IN_FLIGHT_POLL).await;
                 continue;
             };
@@ -403,18 +416,22 @@ impl PermitBroker {
         }
     }
 
-    /// Describes the permit that the function's next waiting request lacks, if there is one.
-    fn borrow_request(&self, gateways: &Gateways, id: &FunctionId) -> Option<BorrowRequest> {
+    /// Describes the permit that the function's next waiting request lacks under `limit`.
+    fn borrow_request(
+        &self,
+        gateways: &Gateways,
+        id: &FunctionId,
+        limit: ExhaustedLimit,
+    ) -> Option<BorrowRequest> {
         let function = self.function(id)?;
         let limits = function.limits();
-        let shortage = limits.shortage()?;
+        let shortage = limits.shortage().filter(|lacking| lacking.limit == limit)?;
 
         Some(BorrowRequest {
             gateways: joined_names(gateways),
             number: self.next_number.fetch_add(1, Ordering::Relaxed),
             function: id.clone(),
-            per_function: shortage.per_function,
-            per_pod: shortage.per_pod,
+            limit,
             pod: shortage.pod.map(str::to_owned),
             is_starved: limits.is_starved(&shortage),
         })
@@ -474,7 +491,7 @@ impl PermitBroker {
             return;
         };
 
-        let endpoint_id = if let Some(pod) = pod {
+        let scope = if let Some(pod) = pod {
             let endpoint = function
                 .ready_endpoints
                 .iter()
@@ -483,13 +500,9 @@ impl PermitBroker {
                 // The pod has left this gateway's view.
                 return;
             };
-            Some(endpoint.id)
+            PermitScope::Endpoint(endpoint.id)
         } else {
-            None
-        };
-        let scope = PermitScope {
-            per_function: request.per_function,
-            endpoint: endpoint_id,
+            PermitScope::Function
         };
 
         self.to_rebalance.lock().insert(function.id.clone());
@@ -706,7 +719,7 @@ impl PermitBroker {
             return PermitsReply::Refused;
         };
         // Local requests have priority, unless the peer would starve.
-        if function.limits().has_waiters() && !request.is_starved {
+        if function.limits().awaits(request.limit) && !request.is_starved {
             return PermitsReply::Refused;
         }
 
@@ -728,8 +741,8 @@ impl PermitBroker {
             self.to_rebalance.lock().insert(function.id.clone());
         });
         while function.limits().lock().is_draining(permit) {
-            let pod = request.pod.as_deref();
-            function.limits().lock().move_to_free_pod(permit, pod);
+            let wanted = request.shortage();
+            function.limits().lock().move_to_free_pod(permit, &wanted);
             tokio::time::sleep(IN_FLIGHT_POLL).await;
         }
 
@@ -775,11 +788,6 @@ impl PermitBroker {
         function: &Function,
         request: &BorrowRequest,
     ) -> Option<ReservationId> {
-        let shortage = Shortage {
-            per_function: request.per_function,
-            per_pod: request.per_pod,
-            pod: request.pod.as_deref(),
-        };
         // A peer without any permit could never serve its requests, so it may get one that is in
         // use.
         let mode = if request.is_starved {
@@ -789,7 +797,7 @@ impl PermitBroker {
         };
 
         self.registry.while_shared_by(gateways, || {
-            function.limits().lock().reserve(&shortage, mode)
+            function.limits().lock().reserve(&request.shortage(), mode)
         })?
     }
 
@@ -875,11 +883,10 @@ async fn finish_time_slice(function: &Function) {
 
 /// Returns the pod whose limit a permit counts against.
 fn pod_name(function: &Function, scope: PermitScope) -> Option<String> {
-    let id = scope.endpoint?;
     let endpoint = function
         .ready_endpoints
         .iter()
-        .find(|endpoint| endpoint.id == id)?;
+        .find(|endpoint| scope == PermitScope::Endpoint(endpoint.id))?;
     Some(endpoint.pod.to_string())
 }
 

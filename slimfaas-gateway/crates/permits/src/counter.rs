@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use parking_lot::Mutex;
+use slimfaas_model::codec::tagged;
 use slimfaas_model::spec::ConcurrencyLimits;
 
 use crate::ledger::PermitLedger;
@@ -52,13 +53,15 @@ impl Permits {
     }
 }
 
-/// The limit that has no free permit for a request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ExhaustedLimit {
-    /// The limit of all pods together.
-    Function,
-    /// The limit of the chosen pod.
-    Pod,
+tagged! {
+    /// The limit that has no free permit for a request.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub enum ExhaustedLimit {
+        /// The limit of all pods together.
+        Function = 0,
+        /// The limit of the chosen pod.
+        Pod = 1,
+    }
 }
 
 /// The permits of one function, and the requests that wait for them.

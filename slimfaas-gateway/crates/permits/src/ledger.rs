@@ -42,70 +42,34 @@ pub(crate) struct Borrowed {
     pub(crate) scope: PermitScope,
 }
 
-/// The limits that a permit counts against: the function's, an endpoint's, or both.
+/// The limit that a permit counts against.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PermitScope {
-    /// The permit counts against the per-function limit.
-    pub per_function: bool,
-    /// Id of the endpoint whose per-pod limit the permit counts against.
-    pub endpoint: Option<u64>,
-}
-
-/// One of a function's limits.
-#[derive(Clone, Copy)]
-pub(crate) enum LimitId<'a> {
+pub enum PermitScope {
+    /// The per-function limit.
     Function,
-    Endpoint { id: u64, pod: &'a str },
+    /// The per-pod limit of the endpoint with this id.
+    Endpoint(u64),
 }
 
-impl LimitId<'_> {
-    /// Returns the value of [`UnreturnedPermits::pod`].
-    pub(crate) fn pod_digest(self) -> Option<u32> {
-        match self {
-            Self::Function => None,
-            Self::Endpoint { pod, .. } => Some(crc32fast::hash(pod.as_bytes())),
-        }
-    }
-
+impl PermitScope {
     /// Counts the permits that fall under this limit.
-    pub(crate) fn count(self, permits: impl Iterator<Item = PermitScope>) -> u32 {
-        let count = permits.filter(|scope| scope.includes(self)).count();
+    pub(crate) fn count(self, permits: impl Iterator<Item = Self>) -> u32 {
+        let count = permits.filter(|scope| *scope == self).count();
         u32::try_from(count).unwrap_or(u32::MAX)
     }
 }
 
-impl PermitScope {
-    pub(crate) const FUNCTION: Self = Self {
-        per_function: true,
-        endpoint: None,
-    };
-
-    pub(crate) fn of_endpoint(id: u64) -> Self {
-        Self {
-            per_function: false,
-            endpoint: Some(id),
-        }
-    }
-
-    pub(crate) fn includes(self, limit: LimitId<'_>) -> bool {
-        match limit {
-            LimitId::Function => self.per_function,
-            LimitId::Endpoint { id, .. } => self.endpoint == Some(id),
-        }
-    }
-}
-
 impl PermitLedger {
-    pub(crate) fn borrowed_under(&self, limit: LimitId<'_>) -> u32 {
+    pub(crate) fn borrowed_under(&self, limit: PermitScope) -> u32 {
         limit.count(self.borrowed.iter().map(|permit| permit.scope))
     }
 
-    pub(crate) fn reserved_under(&self, limit: LimitId<'_>) -> u32 {
+    pub(crate) fn reserved_under(&self, limit: PermitScope) -> u32 {
         limit.count(self.reserved.values().copied())
     }
 
     /// Counts the permits that cover requests in flight, but admit no new ones.
-    pub(crate) fn draining_under(&self, limit: LimitId<'_>) -> u32 {
+    pub(crate) fn draining_under(&self, limit: PermitScope) -> u32 {
         self.reserved_under(limit) + limit.count(self.revoked.iter().map(|permit| permit.scope))
     }
 }

@@ -7,10 +7,8 @@ use parking_lot::MutexGuard;
 use slimfaas_model::spec::ConcurrencyLimits;
 use slimfaas_platform::clock::{self, Instant};
 
-use crate::counter::{FunctionPermits, Permits};
-use crate::ledger::{
-    Borrowed, LimitId, PermitLedger, PermitScope, ReservationId, UnreturnedPermits,
-};
+use crate::counter::{ExhaustedLimit, FunctionPermits, Permits};
+use crate::ledger::{Borrowed, PermitLedger, PermitScope, ReservationId, UnreturnedPermits};
 
 /// A ready pod, to which the per-pod limit applies.
 pub trait LimitedPod {
@@ -33,13 +31,11 @@ pub trait LimitedPod {
     fn notify_waiters(&self);
 }
 
-/// The exhausted limits that block a waiting request.
+/// The permit that a waiting request lacks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Shortage<'a> {
-    /// No permit is free under the per-function limit.
-    pub per_function: bool,
-    /// No eligible pod has a free permit under the per-pod limit.
-    pub per_pod: bool,
+    /// The limit without a free permit.
+    pub limit: ExhaustedLimit,
     /// Pod that the request must go to; `None` allows any.
     pub pod: Option<&'a str>,
 }
@@ -95,35 +91,39 @@ impl<'a, P: LimitedPod> FunctionLimits<'a, P> {
         }
     }
 
-    /// Returns the limits that block the next waiting request, if any.
-    pub fn shortage(&self) -> Option<Shortage<'a>> {
-        let pod = self.awaited_pod();
-        let per_function =
-            self.concurrency.per_function.is_some() && self.function.per_function.is_exhausted();
-        let per_pod = self.concurrency.per_pod.is_some()
-            && self
-                .eligible_pods(pod)
-                .all(|pod| pod.permits().is_exhausted());
-
-        if !per_function && !per_pod {
-            return None;
-        }
-        Some(Shortage {
-            per_function,
-            per_pod,
-            pod,
-        })
+    /// Yields the kinds of limit that are set.
+    pub fn kinds(&self) -> impl Iterator<Item = ExhaustedLimit> + use<P> {
+        let per_function = self
+            .concurrency
+            .per_function
+            .and(Some(ExhaustedLimit::Function));
+        let per_pod = self.concurrency.per_pod.and(Some(ExhaustedLimit::Pod));
+        per_function.into_iter().chain(per_pod)
     }
 
-    /// Returns whether this gateway has no permit at all, free or in use, under one of the
-    /// exhausted limits.
-    pub fn is_starved(&self, shortage: &Shortage<'_>) -> bool {
-        if shortage.per_function && self.function.per_function.usable() == 0 {
-            return true;
-        }
+    /// Returns the permit that the next waiting request lacks, if any. The function's comes first,
+    /// so that two gateways never wait for each other with one permit each.
+    pub fn shortage(&self) -> Option<Shortage<'a>> {
+        let pod = self.awaited_pod();
+        self.kinds()
+            .map(|limit| Shortage { limit, pod })
+            .find(|shortage| {
+                self.candidates(shortage)
+                    .all(|limit| limit.permits.is_exhausted())
+            })
+    }
 
-        let mut pods = self.eligible_pods(shortage.pod);
-        shortage.per_pod && pods.all(|pod| pod.permits().usable() == 0)
+    /// Returns whether this gateway has no such permit at all, free or in use.
+    pub fn is_starved(&self, shortage: &Shortage<'_>) -> bool {
+        self.candidates(shortage)
+            .all(|limit| limit.permits.usable() == 0)
+    }
+
+    /// Returns whether local requests would take a free permit of this kind.
+    pub fn awaits(&self, kind: ExhaustedLimit) -> bool {
+        let lacking = self.shortage().map(|shortage| shortage.limit);
+        let is_blocked = kind == ExhaustedLimit::Pod && lacking == Some(ExhaustedLimit::Function);
+        self.has_waiters() && !is_blocked
     }
 
     /// Returns the pod that the next waiting request must go to. The function's queue comes first,
@@ -136,55 +136,67 @@ impl<'a, P: LimitedPod> FunctionLimits<'a, P> {
         Some(pod.name())
     }
 
-    /// Yields the pod with this name, or without a name all that get new requests.
-    fn eligible_pods(&self, name: Option<&str>) -> impl Iterator<Item = &'a Arc<P>> {
-        self.pods.iter().filter(move |pod| match name {
-            Some(name) => pod.name() == name,
-            None => !pod.is_cordoned(),
-        })
+    /// Yields the limits under which a permit would end a shortage.
+    fn candidates(&self, wanted: &Shortage<'_>) -> impl Iterator<Item = ConfiguredLimit<'a, P>> {
+        self.configured()
+            .filter(move |limit| match (wanted.limit, limit.pod) {
+                (ExhaustedLimit::Function, pod) => pod.is_none(),
+                (ExhaustedLimit::Pod, None) => false,
+                (ExhaustedLimit::Pod, Some(pod)) => match wanted.pod {
+                    Some(name) => pod.name() == name,
+                    None => !pod.is_cordoned(),
+                },
+            })
     }
 
-    /// Yields each limit that is set, with its permits.
-    fn configured(&self) -> impl Iterator<Item = (LimitId<'a>, &'a Permits)> {
-        let per_function = self
-            .concurrency
-            .per_function
-            .map(|_| (LimitId::Function, &self.function.per_function));
+    /// Yields each limit that is set.
+    fn configured(&self) -> impl Iterator<Item = ConfiguredLimit<'a, P>> {
+        let per_function = self.concurrency.per_function.map(|_| ConfiguredLimit {
+            scope: PermitScope::Function,
+            permits: &self.function.per_function,
+            pod: None,
+        });
 
         let limited_pods = match self.concurrency.per_pod {
             Some(_) => self.pods,
             None => &[],
         };
-        let per_pod = limited_pods
-            .iter()
-            .map(|pod| (limit_of(&**pod), pod.permits()));
+        let per_pod = limited_pods.iter().map(|pod| ConfiguredLimit {
+            scope: PermitScope::Endpoint(pod.id()),
+            permits: pod.permits(),
+            pod: Some(&**pod),
+        });
 
         per_function.into_iter().chain(per_pod)
     }
 
-    /// Changes the number of usable permits under each limit of `scope`. The ledger must be locked.
-    fn add_usable(&self, scope: PermitScope, change: i32) {
-        if scope.per_function {
-            let permits = &self.function.per_function;
-            permits.set_usable(permits.usable().saturating_add_signed(change));
-        }
+    /// Returns the counters of a limit, unless its pod is gone.
+    fn permits(&self, scope: PermitScope) -> Option<&'a Permits> {
+        let PermitScope::Endpoint(id) = scope else {
+            return Some(&self.function.per_function);
+        };
+        let pod = self.pods.iter().find(|pod| pod.id() == id)?;
+        Some(pod.permits())
+    }
 
-        let pod = self
-            .pods
-            .iter()
-            .find(|pod| Some(pod.id()) == scope.endpoint);
-        if let Some(pod) = pod {
-            let permits = pod.permits();
+    /// Changes the number of usable permits under a limit. The ledger must be locked.
+    fn add_usable(&self, scope: PermitScope, change: i32) {
+        if let Some(permits) = self.permits(scope) {
             permits.set_usable(permits.usable().saturating_add_signed(change));
         }
     }
 }
 
-fn limit_of(pod: &impl LimitedPod) -> LimitId<'_> {
-    LimitId::Endpoint {
-        id: pod.id(),
-        pod: pod.name(),
-    }
+/// The limit of the function, or of one pod.
+struct ConfiguredLimit<'a, P> {
+    scope: PermitScope,
+    permits: &'a Permits,
+    pod: Option<&'a P>,
+}
+
+/// Returns the value of [`UnreturnedPermits::pod`].
+fn digest(pod: &impl LimitedPod) -> u32 {
+    crc32fast::hash(pod.name().as_bytes())
 }
 
 /// Exclusive access to a function's transfers, and to the number of its permits.
@@ -211,34 +223,20 @@ impl<P: LimitedPod> LedgerGuard<'_, P> {
         if !self.ledger.borrowers.is_empty() {
             return true;
         }
-        self.limits
-            .configured()
-            .any(|(limit, permits)| permits.usable() < self.usable_without(0, limit, permits))
+        self.limits.configured().any(|limit| {
+            limit.permits.usable() < self.usable_without(0, limit.scope, limit.permits)
+        })
     }
 
     /// Returns the number of usable permits if peers have `lent` of the owned ones.
-    fn usable_without(&self, lent: u32, limit: LimitId<'_>, permits: &Permits) -> u32 {
+    fn usable_without(&self, lent: u32, limit: PermitScope, permits: &Permits) -> u32 {
         let absent = lent.saturating_add(self.ledger.reserved_under(limit));
         permits.owned().saturating_sub(absent) + self.ledger.borrowed_under(limit)
     }
 
     /// Reserves an owned permit for a transfer, or returns `None` if none is available.
     pub fn reserve(&mut self, wanted: &Shortage<'_>, mode: Reservation) -> Option<ReservationId> {
-        let per_function = &self.limits.function.per_function;
-        if wanted.per_function && self.spare(LimitId::Function, per_function, mode) == 0 {
-            return None;
-        }
-
-        let endpoint = if wanted.per_pod {
-            Some(self.endpoint_with_most_spare(wanted.pod, mode)?)
-        } else {
-            None
-        };
-
-        let scope = PermitScope {
-            per_function: wanted.per_function,
-            endpoint,
-        };
+        let scope = self.with_most_spare(wanted, mode)?;
         self.limits.add_usable(scope, -1);
 
         self.ledger.reservation_count += 1;
@@ -247,19 +245,18 @@ impl<P: LimitedPod> LedgerGuard<'_, P> {
         Some(id)
     }
 
-    fn endpoint_with_most_spare(&self, name: Option<&str>, mode: Reservation) -> Option<u64> {
-        let candidates = self.limits.eligible_pods(name).map(|pod| {
-            let spare = self.spare(limit_of(&**pod), pod.permits(), mode);
-            (pod.id(), spare)
-        });
-        let (endpoint, _) = candidates
+    fn with_most_spare(&self, wanted: &Shortage<'_>, mode: Reservation) -> Option<PermitScope> {
+        let (scope, _) = self
+            .limits
+            .candidates(wanted)
+            .map(|limit| (limit.scope, self.spare(limit.scope, limit.permits, mode)))
             .filter(|(_, spare)| *spare > 0)
             .max_by_key(|(_, spare)| *spare)?;
-        Some(endpoint)
+        Some(scope)
     }
 
     /// Counts the permits that may be transferred. Borrowed ones are never passed on.
-    fn spare(&self, limit: LimitId<'_>, permits: &Permits, mode: Reservation) -> u32 {
+    fn spare(&self, limit: PermitScope, permits: &Permits, mode: Reservation) -> u32 {
         let borrowed = self.ledger.borrowed_under(limit);
         let kept = match mode {
             Reservation::FreeOnly => borrowed.max(permits.used()),
@@ -276,9 +273,8 @@ impl<P: LimitedPod> LedgerGuard<'_, P> {
 
     /// Returns whether the requests in flight would exceed the permits without this draining one.
     fn is_needed(&self, scope: PermitScope) -> bool {
-        self.limits.configured().any(|(limit, permits)| {
-            scope.includes(limit)
-                && permits.used() >= permits.usable() + self.ledger.draining_under(limit)
+        self.limits.permits(scope).is_some_and(|permits| {
+            permits.used() >= permits.usable() + self.ledger.draining_under(scope)
         })
     }
 
@@ -295,33 +291,25 @@ impl<P: LimitedPod> LedgerGuard<'_, P> {
         Some(scope)
     }
 
-    /// Moves a reservation from a busy pod to a free one, unless it must be for the pod `name`.
-    pub fn move_to_free_pod(&mut self, id: ReservationId, name: Option<&str>) {
-        if let Some(mut scope) = self.ledger.reserved.get(&id).copied()
-            && let Some(busy) = scope.endpoint.map(PermitScope::of_endpoint)
-            && self.is_needed(busy)
-            && let Some(free) = self.endpoint_with_most_spare(name, Reservation::FreeOnly)
+    /// Moves a reservation to a pod that has a free permit, if there is one.
+    pub fn move_to_free_pod(&mut self, id: ReservationId, wanted: &Shortage<'_>) {
+        if self.is_draining(id)
+            && let Some(free) = self.with_most_spare(wanted, Reservation::FreeOnly)
         {
-            self.limits.add_usable(PermitScope::of_endpoint(free), -1);
-            scope.endpoint = Some(free);
-            self.ledger.reserved.insert(id, scope);
-            self.restore(busy);
+            self.cancel(id);
+            self.limits.add_usable(free, -1);
+            self.ledger.reserved.insert(id, free);
         }
     }
 
     /// Cancels a reservation, unless its permit was transferred.
     pub fn cancel(&mut self, id: ReservationId) {
-        if let Some(scope) = self.ledger.reserved.remove(&id) {
-            self.restore(scope);
-        }
-    }
-
-    /// Makes a permit that was reserved usable, unless its limit was lowered meanwhile.
-    fn restore(&self, scope: PermitScope) {
-        for (limit, permits) in self.limits.configured() {
-            if scope.includes(limit) && permits.usable() < self.usable_without(0, limit, permits) {
-                permits.set_usable(permits.usable() + 1);
-            }
+        // The limit may have been lowered meanwhile.
+        if let Some(scope) = self.ledger.reserved.remove(&id)
+            && let Some(permits) = self.limits.permits(scope)
+            && permits.usable() < self.usable_without(0, scope, permits)
+        {
+            permits.set_usable(permits.usable() + 1);
         }
     }
 
@@ -333,22 +321,23 @@ impl<P: LimitedPod> LedgerGuard<'_, P> {
         }
         self.ledger.received_at = Some(clock::now());
 
-        for (limit, permits) in self.limits.configured() {
-            let pod = limit.pod_digest();
+        for limit in self.limits.configured() {
+            let ConfiguredLimit { scope, permits, .. } = limit;
+            let pod = limit.pod.map(digest);
             let of_limit = unreturned.iter().filter(|lent| lent.pod == pod);
             let lent = of_limit.map(|lent| lent.count).fold(0, u32::saturating_add);
 
             // A concurrent reclaim may have applied newer replies.
-            let least = self.usable_without(lent, limit, permits);
-            let most = self.usable_without(0, limit, permits);
+            let least = self.usable_without(lent, scope, permits);
+            let most = self.usable_without(0, scope, permits);
             permits.set_usable(permits.usable().clamp(least, most));
         }
     }
 
     /// Stops using all permits, because peers may hold them.
     pub fn suspend(&mut self) {
-        for (_, permits) in self.limits.configured() {
-            permits.set_usable(0);
+        for limit in self.limits.configured() {
+            limit.permits.set_usable(0);
         }
     }
 
@@ -394,14 +383,8 @@ impl<P: LimitedPod> LedgerGuard<'_, P> {
 
     /// Adds a permit that the peer `from` has transferred to this gateway.
     pub fn add_borrowed(&mut self, from: &Arc<str>, scope: PermitScope) {
-        // Each limit has an entry, since requests may come to need only one of them.
-        let per_function = scope.per_function.then_some(PermitScope::FUNCTION);
-        let per_pod = scope.endpoint.map(PermitScope::of_endpoint);
-        for scope in per_function.into_iter().chain(per_pod) {
-            let from = Arc::clone(from);
-            self.ledger.borrowed.push(Borrowed { from, scope });
-        }
-
+        let from = Arc::clone(from);
+        self.ledger.borrowed.push(Borrowed { from, scope });
         self.ledger.received_at = Some(clock::now());
         self.limits.add_usable(scope, 1);
     }
@@ -414,8 +397,9 @@ impl<P: LimitedPod> LedgerGuard<'_, P> {
     /// Stops admitting requests under the borrowed permits that are free.
     pub fn revoke_unused(&mut self) {
         self.revoke(|limits, permit| {
-            let mut all = limits.configured();
-            !all.any(|(limit, permits)| permit.scope.includes(limit) && permits.is_exhausted())
+            !limits
+                .permits(permit.scope)
+                .is_some_and(Permits::is_exhausted)
         });
     }
 
@@ -443,15 +427,16 @@ impl<P: LimitedPod> LedgerGuard<'_, P> {
         }
 
         let mut unreturned = Vec::new();
-        for (limit, permits) in self.limits.configured() {
+        for limit in self.limits.configured() {
+            let ConfiguredLimit { scope, permits, .. } = limit;
             let all = self.ledger.borrowed.iter().chain(&self.ledger.revoked);
             let of_owner = all.filter(|permit| *permit.from == *owner);
-            let covered = permits.usable() + self.ledger.draining_under(limit);
+            let covered = permits.usable() + self.ledger.draining_under(scope);
             let excess = permits.used().saturating_sub(covered);
 
-            let count = limit.count(of_owner.map(|permit| permit.scope)) + excess;
+            let count = scope.count(of_owner.map(|permit| permit.scope)) + excess;
             if count > 0 {
-                let pod = limit.pod_digest();
+                let pod = limit.pod.map(digest);
                 unreturned.push(UnreturnedPermits { pod, count });
             }
         }

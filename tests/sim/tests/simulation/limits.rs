@@ -10,3 +10,12 @@ fn limits_hold_over_all_gateways() {
         }
     }
 }
+
+#[test]
+fn long_calls_leave_no_permit_idle() {
+    for seed in 1..=20 {
+        if let Err(problem) = limits::run_long_calls(seed) {
+            panic!("seed {seed}: {problem}");
+        }
+    }
+}

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use slimfaas_model::codec::{Codec, record, tagged};
 use slimfaas_model::function::FunctionId;
-use slimfaas_permits::UnreturnedPermits;
+use slimfaas_permits::{ExhaustedLimit, Shortage, UnreturnedPermits};
 
 tagged! {
     #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,14 +39,21 @@ record! {
         /// Request number, unique within the sending process.
         pub(super) number: u64,
         pub(super) function: FunctionId,
-        /// The permit must count against the per-function limit.
-        pub(super) per_function: bool,
-        /// The permit must count against a per-pod limit.
-        pub(super) per_pod: bool,
+        /// The limit that the permit must count against.
+        pub(super) limit: ExhaustedLimit,
         /// Pod that the permit must be for; `None` allows any.
         pub(super) pod: Option<String>,
         /// The sender has no permit at all.
         pub(super) is_starved: bool,
+    }
+}
+
+impl BorrowRequest {
+    pub(super) fn shortage(&self) -> Shortage<'_> {
+        Shortage {
+            limit: self.limit,
+            pod: self.pod.as_deref(),
+        }
     }
 }
 

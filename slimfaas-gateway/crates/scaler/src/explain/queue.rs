@@ -35,7 +35,10 @@ impl QueueSummary {
 
         if self.undelivered_callbacks > 0 {
             let callbacks = counted(self.undelivered_callbacks, "undelivered result callback");
-            text += &format!(" It has {callbacks}; check the receiver, and `slimfaas queue`.");
+            text += &format!(
+                " It has {callbacks}; repair the receiver, and replay the dead ones, which \
+                 `slimfaas queue` lists."
+            );
         }
         text
     }
@@ -51,7 +54,8 @@ fn cause_and_remedy(reason: WaitReason) -> &'static str {
         }
         WaitReason::UnreadResults => {
             "because unread results fill a client's share; read them, replay their dead \
-             callbacks, or set WhenFull to DropOldest. `slimfaas queue clients` names the client"
+             callbacks in the receiver's queue, or set WhenFull to DropOldest. `slimfaas queue \
+             clients` names the client"
         }
         WaitReason::Paused => "because the queue is paused; run `slimfaas queue resume`",
         WaitReason::NoReplica => "for a replica that takes calls",

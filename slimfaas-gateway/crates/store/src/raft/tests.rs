@@ -1,6 +1,7 @@
 //! The log, the state machine and the writer, mostly without a running Raft.
 
 mod batching;
+mod buffering;
 mod replay;
 mod scenario;
 mod timeouts;

@@ -21,7 +21,8 @@ pub(crate) const DIST: &str = "dist";
 /// The training workload: calls of all sizes, and queued requests on one gateway and on three.
 const TRAINING: &[&str] = &[
     "sync --only gateway --connections 1,16 --seconds 1 --rounds 1",
-    "queue --only gateway --nodes 1,3 --callers 1,64 --seconds 1 --rounds 1 --calls 50",
+    "queue --only gateway,gateway-keyed --nodes 1,3 --callers 1,64 --seconds 1 --rounds 1 \
+     --calls 50",
 ];
 
 #[derive(Args)]

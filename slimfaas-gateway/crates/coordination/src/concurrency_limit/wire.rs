@@ -1,4 +1,4 @@
-//! The messages that transfer permits between gateways. Pure.
+//! The messages that transfer permits between gateways.
 
 use bytes::Bytes;
 use slimfaas_model::codec::{Codec, record, tagged};

@@ -88,7 +88,7 @@ spec:
   selector: {app: redis}
   ports: [{port: 6379}]
 ---
-# A cache without a volume: it is empty after each sleep, to which SlimFaas/Disposable consents.
+# A cache without a volume: it is empty after each sleep, to which SlimFaas/SafeToStop consents.
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: redis}
@@ -102,7 +102,7 @@ spec:
         SlimFaas/WakeOnService: "true"
         SlimFaas/AppProtocol: tcp
         SlimFaas/DefaultVisibility: Private
-        SlimFaas/Disposable: "true"
+        SlimFaas/SafeToStop: "true"
     spec:
       containers:
         - name: redis

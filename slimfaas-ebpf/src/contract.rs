@@ -611,18 +611,20 @@ record! {
 record! {
     /// A process that a runtime has added to a running container: `kubectl exec`, a probe or a hook.
     #[derive(Debug)]
-    pub struct ExecCommand: 16 bytes {
+    pub struct ExecCommand: 24 bytes {
         /// Inode number of the container's cgroup v2 directory.
         0 => container: u64,
         /// Time of its start, in nanoseconds of `CLOCK_MONOTONIC`.
         8 => started_at: u64,
+        /// The cgroup whose [`COMMANDS_PER_POD`] the entry counts against.
+        16 => pod: u64,
     }
 }
 
 record! {
     /// Offsets in the running kernel's structures, in bytes.
     #[derive(Debug)]
-    pub struct TaskLayout: 20 bytes {
+    pub struct TaskLayout: 24 bytes {
         /// `task_struct.real_parent`.
         0 => parent: u32,
         /// `task_struct.cgroups`.
@@ -633,6 +635,8 @@ record! {
         12 => pid_namespace: u32,
         /// `pid_namespace.child_reaper`.
         16 => init: u32,
+        /// `task_struct.tgid`.
+        20 => process_id: u32,
     }
 }
 
@@ -716,7 +720,9 @@ pub mod program_names {
     pub const RESPONSES: &str = "track_responses";
     /// Records the commands that a runtime executes in running containers.
     pub const COMMAND_START: &str = "command_started";
-    /// Removes those that have ended.
+    /// Records the descendants of those commands.
+    pub const COMMAND_FORK: &str = "command_forked";
+    /// Removes the commands and descendants that have ended.
     pub const COMMAND_END: &str = "command_ended";
 }
 
@@ -774,6 +780,11 @@ pub mod map_names {
     pub const SAMPLED_PODS: &str = "SAMPLED_PODS";
     /// Process ID (`u32`) to [`super::ExecCommand`].
     pub const COMMANDS: &str = "COMMANDS";
+    /// Process ID (`u32`) to the [`super::ExecCommand`] that the process descends from. The map is
+    /// separate, so that a fork bomb cannot crowd out the commands themselves.
+    pub const DESCENDANTS: &str = "DESCENDANTS";
+    /// A pod's cgroup (`u64`) to its numbers of entries in those two maps (`[u64; 2]`).
+    pub const COMMAND_COUNTS: &str = "COMMAND_COUNTS";
     /// One [`super::TaskLayout`].
     pub const TASK_LAYOUT: &str = "TASK_LAYOUT";
     /// [`super::Destination`] to [`super::RedirectEntry`].
@@ -821,8 +832,10 @@ pub const SAMPLES_MAX: u32 = 1024;
 pub const SAMPLES_PER_CALLER: u32 = 8;
 /// Bytes of a request that are sampled: enough for a scrape with a ServiceAccount's token.
 pub const REQUEST_HEAD_BYTES: usize = 2048;
-/// Maximum number of commands that run in the containers of a node.
+/// Maximum number of commands that run in the containers of a node, and of their descendants.
 pub const COMMANDS_MAX: u32 = 4096;
+/// One pod's share of [`COMMANDS_MAX`], which the kubelet's default of 110 pods cannot exhaust.
+pub const COMMANDS_PER_POD: u32 = 32;
 /// Maximum number of redirected destinations.
 pub const REDIRECTS_MAX: u32 = 32_768;
 /// Bytes of the ring buffer: a page, which has room for a hundred pods. The agent also looks at the

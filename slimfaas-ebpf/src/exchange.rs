@@ -84,6 +84,8 @@ impl ResponseFlags {
     const MID_LINE: Self = Self(1 << 4);
     /// The current line is the empty one after the fields.
     const LAST_LINE: Self = Self(1 << 5);
+    /// The status is 101, as for a WebSocket.
+    const UPGRADED: Self = Self(1 << 6);
 }
 
 /// The meaning of data from a client.
@@ -158,6 +160,20 @@ impl HttpExchange {
         }
     }
 
+    /// Returns whether a [`ClientData::Use`] that begins with `start` is a POST request.
+    #[inline(always)]
+    pub fn is_post(&self, start: u64) -> bool {
+        self.phase == ExchangePhase::REQUESTED && starts_with(start, b"POST /")
+    }
+
+    /// Returns whether a [`ClientData::Continuation`] that begins with `start` may be another
+    /// request. The messages of a WebSocket belong to the request that opened it, as at a gateway.
+    #[inline(always)]
+    pub fn may_hide_request(&self, start: u64) -> bool {
+        self.phase == ExchangePhase::STREAM
+            && (!self.flags.has(ResponseFlags::UPGRADED) || starts_with(start, HTTP2_PREFACE))
+    }
+
     /// Follows the first of `len` new bytes of the server: a line, a chunk or a body.
     /// Returns their number. `read` returns the first bytes.
     #[inline(always)]
@@ -207,8 +223,13 @@ impl HttpExchange {
     fn send_status(&mut self, line: &ResponseWindow) {
         let [version, status, ..] = *line;
         let is_whole = status.to_le_bytes()[3] != 0;
-        if !starts_with(version, b"HTTP/1.") || !is_whole || starts_with(status, b" 101") {
+        if !starts_with(version, b"HTTP/1.") || !is_whole {
             self.phase = ExchangePhase::STREAM;
+            return;
+        }
+        if starts_with(status, b" 101") {
+            self.phase = ExchangePhase::STREAM;
+            self.flags = ResponseFlags::UPGRADED;
             return;
         }
 

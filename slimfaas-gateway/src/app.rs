@@ -17,8 +17,8 @@ use std::{io, thread};
 
 use futures::future::BoxFuture;
 use slimfaas_admin::{
-    Api, ApiThreads, DeadLetterRetention, History, RoleTokens, StatusWorker, dashboard_link,
-    job_log_readers,
+    Api, ApiThreads, ClickLimit, DeadLetterRetention, History, RoleTokens, StatusWorker,
+    dashboard_link, job_log_readers,
 };
 use slimfaas_config::{Config, Limits, OrchestratorConfig};
 use slimfaas_coordination::{PeerServices, SleepRequests};
@@ -338,6 +338,7 @@ impl Foundation {
         }
 
         let api = Arc::new(Api {
+            click_limit: ClickLimit::default(),
             // Functions and their scaling.
             registry: Arc::clone(&source.registry),
             history: Arc::clone(&self.history),

@@ -11,4 +11,5 @@ mod applications {
 
     mod browsers;
     mod protocols;
+    mod tabs;
 }

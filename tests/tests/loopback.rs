@@ -23,6 +23,7 @@ mod loopback {
     mod ephemeral;
     mod events;
     mod failures;
+    mod first_request;
     mod first_run;
     mod forwarding;
     mod groups;

@@ -864,7 +864,7 @@ fn permissions_are_exactly_these() -> Result<()> {
     ];
     let services = json!([
         {"apiGroups": [""], "resources": ["pods"], "verbs": ["delete"]},
-        {"apiGroups": ["batch"], "resources": ["cronjobs"], "verbs": ["patch"]},
+        {"apiGroups": ["batch"], "resources": ["cronjobs", "cronjobs/status"], "verbs": ["patch"]},
         {"apiGroups": [""], "resources": ["namespaces"], "verbs": ["get"]},
         {"apiGroups": ["networking.k8s.io"], "resources": ["networkpolicies"], "verbs": ["list", "watch"]},
         {"apiGroups": ["networking.k8s.io"], "resources": ["ingresses"], "verbs": ["list", "watch"]},

@@ -136,6 +136,15 @@ pub(super) fn end_use(state: &mut CountedSocket) {
     end_use_of(state, caller_counts(state));
 }
 
+/// Records a use by the caller of a direct connection, whatever the agent decides.
+#[inline(always)]
+pub(super) fn note_use(state: &CountedSocket) {
+    if let Some(caller) = caller_counts(state) {
+        // SAFETY: map elements stay writable while the program runs.
+        unsafe { (*caller).used_at = maps::now() };
+    }
+}
+
 #[inline(always)]
 fn end_use_of(state: &mut CountedSocket, caller: Option<*mut CallerConnections>) {
     if !samples::mark_ended(state)
@@ -253,7 +262,7 @@ fn count_use(caller: *mut CallerConnections, counted_as: ConnectionUse, change: 
 /// # Safety
 /// `counter` must point to an aligned field of a map's value.
 #[inline(always)]
-unsafe fn add(counter: *mut u64, change: i64) {
+pub(super) unsafe fn add(counter: *mut u64, change: i64) {
     // SAFETY: the caller guarantees the pointer.
     unsafe { asm!("lock *(u64 *)({} + 0) += {}", in(reg) counter, in(reg) change) };
 }

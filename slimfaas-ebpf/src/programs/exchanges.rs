@@ -28,6 +28,8 @@ const IPPROTO_TCP: u32 = 6;
 const STEPS_PER_CALL: u32 = 8;
 /// Maximum number of those calls for one packet, which is enough for 500 chunks.
 const CALLS_MAX: u32 = 128;
+/// Bytes that are sampled of a POST request. No monitor sends one, so only its path is needed.
+const POST_BYTES: u32 = 128;
 
 #[cgroup_skb(ingress)]
 pub(crate) fn track_requests(context: SkBuffContext) -> i32 {
@@ -104,7 +106,7 @@ fn receive(state: &mut CountedSocket, packet: *mut __sk_buff, data: SegmentData)
     let meaning = state.exchange.receive(start, is_ingress);
     if meaning == ClientData::Continuation {
         // What follows a monitor's request, as after an upgrade to HTTP/2, is not the monitor's.
-        if state.exchange.phase == ExchangePhase::STREAM {
+        if state.exchange.may_hide_request(start) {
             samples::mark_ended(state);
         }
         return;
@@ -113,8 +115,13 @@ fn receive(state: &mut CountedSocket, packet: *mut __sk_buff, data: SegmentData)
     if was_busy {
         connections::end_use(state);
     }
-    if meaning == ClientData::SafeRequest {
-        samples::take(state, packet, data);
+    let len = match meaning {
+        ClientData::SafeRequest => data.len,
+        _ if state.exchange.is_post(start) => data.len.min(POST_BYTES),
+        _ => 0,
+    };
+    if len > 0 && samples::take(state, packet, SegmentData { len, ..data }) {
+        connections::note_use(state);
     }
     state.next_sent = data.acknowledged;
     connections::update_use(state);

@@ -100,6 +100,13 @@ pub(crate) static NEXT_SAMPLE: PerCpuArray<SampleEntry, 1> = PerCpuArray::new();
 #[btf_map]
 pub(crate) static COMMANDS: HashMap<u32, ExecCommand, { COMMANDS_MAX as usize }> = HashMap::new();
 #[btf_map]
+pub(crate) static DESCENDANTS: HashMap<u32, ExecCommand, { COMMANDS_MAX as usize }> =
+    HashMap::new();
+/// Only eviction removes the entries of deleted pods.
+#[btf_map]
+pub(crate) static COMMAND_COUNTS: LruHashMap<u64, [u64; 2], { COMMANDS_MAX as usize }> =
+    LruHashMap::new();
+#[btf_map]
 pub(crate) static TASK_LAYOUT: Array<TaskLayout, 1> = Array::new();
 #[btf_map]
 static COUNTED: InheritedStorage = InheritedStorage {

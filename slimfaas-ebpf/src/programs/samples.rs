@@ -1,4 +1,4 @@
-//! Passes the start of GET and HEAD requests to the agent, which knows the requests of monitors.
+//! Passes the start of requests to the agent, which recognizes monitors and reports paths.
 //!
 //! A request without a sample counts as use. So a caller needs only a few slots: one that fills
 //! them between two readings of the agent is not a monitor.
@@ -15,19 +15,22 @@ use super::{maps, skb};
 /// Time for which a connection is not sampled after it found no free slot, in jiffies: 0.1 to 1 s.
 /// Unlike the clock, they cost nothing to read.
 const PAUSE: u64 = 100;
+/// Pauses that a connection may skip, so that a stream is sampled after the files of its page.
+const BURST: u64 = 64;
 
-/// Samples the request that an incoming packet begins, if its caller has a free slot.
+/// Samples the request that an incoming packet begins. Returns whether it has replaced the sample
+/// of an answered request, which then has to count as use.
 #[inline(always)]
-pub(super) fn take(state: &mut CountedSocket, packet: *mut __sk_buff, data: SegmentData) {
+pub(super) fn take(state: &mut CountedSocket, packet: *mut __sk_buff, data: SegmentData) -> bool {
     // SAFETY: the helper has no arguments.
     let jiffies = unsafe { bpf_jiffies64() };
     if jiffies < state.samples_paused_until
         || maps::SAMPLED_PODS.get_ptr(state.origin.pod).is_none()
     {
-        return;
+        return false;
     }
     let Some(entry) = maps::NEXT_SAMPLE.get_ptr_mut(0) else {
-        return;
+        return false;
     };
     // SAFETY: the value belongs to this CPU; nothing else writes it while this runs.
     let entry = unsafe { &mut *entry };
@@ -55,10 +58,26 @@ pub(super) fn take(state: &mut CountedSocket, packet: *mut __sk_buff, data: Segm
         {
             state.slot = number;
             state.sampled_at = now;
-            return;
+            return false;
         }
     }
-    state.samples_paused_until = jiffies + PAUSE;
+
+    let earliest = jiffies.saturating_sub(BURST * PAUSE);
+    state.samples_paused_until = state.samples_paused_until.max(earliest) + PAUSE;
+    for number in 0..SAMPLES_PER_CALLER {
+        let key = slot(state, number);
+        // Unidentified callers share their slots, and the use must count for the right address.
+        // SAFETY: map elements stay readable while the program runs.
+        if let Some(former) = unsafe { maps::SAMPLES.get(key) }
+            && former.request.ended_at != 0
+            && former.request.source == state.source
+        {
+            state.slot = number;
+            state.sampled_at = now;
+            return maps::SAMPLES.insert(key, &*entry, 0).is_ok();
+        }
+    }
+    false
 }
 
 /// Records that the handshake of a sampled request is complete.

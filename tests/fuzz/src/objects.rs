@@ -23,7 +23,7 @@ use slimfaas_kube_objects::pod::PodFacts;
 use slimfaas_kube_objects::services::ServiceFacts;
 use slimfaas_kube_objects::services::slice::ServiceSlice;
 use slimfaas_kube_objects::workload::Workload;
-use slimfaas_kube_objects::workload::claims::SharedClaim;
+use slimfaas_kube_objects::workload::claims::ClaimFacts;
 use slimfaas_kube_objects::workload::record::{NamespaceRecords, RECORDS};
 use slimfaas_model::function::WorkloadKind;
 
@@ -72,7 +72,7 @@ const KINDS: &[FuzzedKind] = kinds! {
     core::v1::ConfigMap => NamespaceRecords::of,
     core::v1::Event => StartEvent::of,
     core::v1::Namespace => drop::<core::v1::Namespace>,
-    core::v1::PersistentVolumeClaim => |claim| SharedClaim::of(&claim),
+    core::v1::PersistentVolumeClaim => |claim| ClaimFacts::of(&claim),
     core::v1::Secret => drop::<core::v1::Secret>,
     core::v1::Service => ServiceFacts::of,
     core::v1::ServiceAccount => drop::<core::v1::ServiceAccount>,

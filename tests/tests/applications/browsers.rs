@@ -13,7 +13,7 @@ use slimfaas_tests::wait::eventually;
 
 use super::site::{Application, Site, source};
 
-fn chromium() -> Result<Option<Browser>> {
+pub(super) fn chromium() -> Result<Option<Browser>> {
     let found =
         browser::find().map_err(|missing| skip_or_fail("applications", "chromium", missing));
     found.ok().map(|binary| Browser::start(&binary)).transpose()
@@ -165,7 +165,7 @@ fn the_waiting_page_gives_way_to_the_application() -> Result<()> {
     picture(&mut browser, "waiting-page-failed", false)
 }
 
-fn picture(browser: &mut Browser, name: &str, is_dark: bool) -> Result<()> {
+pub(super) fn picture(browser: &mut Browser, name: &str, is_dark: bool) -> Result<()> {
     if std::env::var_os("SLIMFAAS_PICTURES").is_some() {
         browser.set_screen(Screen {
             width: 560,

@@ -12,6 +12,8 @@ mod site;
 
 mod batch;
 mod commits;
+mod consent;
+mod cron;
 mod cycles;
 mod databases;
 mod mesh;
@@ -19,14 +21,17 @@ mod operators;
 mod overlaps;
 mod policies;
 mod probes;
+mod proxies;
 mod releases;
 mod scaling;
 mod self_service;
 mod servers;
 mod shop;
 mod starts;
+mod tabs;
 mod usage;
 mod ways_out;
+mod work;
 
 use anyhow::Result;
 
@@ -79,7 +84,7 @@ fn applications_sleep_and_wake_as_groups() -> Result<()> {
 }
 
 #[test]
-fn sleep_is_a_slow_restart() -> Result<()> {
+fn sleep_is_a_scale_to_zero_and_back() -> Result<()> {
     let scenarios = [
         GroupScenario::new("hikari", starts::hikari_sleeps)
             .then_alone(starts::hikari_answers_the_first_request),
@@ -122,6 +127,26 @@ fn sleep_is_a_slow_restart() -> Result<()> {
     ];
     let values = [&LONG_WAKE_TIMEOUT[..], &[operators::CHART_VALUE]].concat();
     scenario::run("restarts", &values, &scenarios)
+}
+
+#[test]
+fn sleep_respects_work_and_consent() -> Result<()> {
+    let scenarios = [
+        GroupScenario::new(
+            "cron",
+            cron::daily_jobs_run_on_time_and_missed_runs_are_skipped,
+        ),
+        GroupScenario::new("proxies", proxies::the_first_request_succeeds)
+            .copies(proxies::COMMANDS.len()),
+        GroupScenario::new("work", work::a_job_of_five_timeouts_finishes_once)
+            .copies(work::JOB_SYSTEMS.len()),
+        GroupScenario::new("nohup", work::a_process_left_by_exec_finishes),
+        GroupScenario::new("idle", work::idle_servers_delay_no_stop),
+        GroupScenario::new("valkey", consent::a_valkey_cluster_stays_up),
+        GroupScenario::new("reverted", consent::an_undone_stop_is_not_repeated),
+        GroupScenario::new("tabs", tabs::only_the_button_wakes_the_group),
+    ];
+    scenario::run("work", &LONG_WAKE_TIMEOUT, &scenarios)
 }
 
 #[test]

@@ -15,7 +15,7 @@ use super::functions::with_host_directories;
 const IMAGE: &str = "host";
 const PYTHON: &str = "python-groups";
 /// The other tools whose directories are on the `PATH` of a container.
-const TOOLS: [&str; 8] = [
+const TOOLS: [&str; 9] = [
     "postgres",
     "redis-server",
     "traefik",
@@ -24,6 +24,7 @@ const TOOLS: [&str; 8] = [
     "gitea",
     "mongod",
     "hikari",
+    "valkey-server",
 ];
 
 pub(super) struct HostPrograms {

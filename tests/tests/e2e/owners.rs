@@ -93,6 +93,10 @@ fn a_broken_release_of_a_sleeping_function_is_reported_without_a_call() -> Resul
         wait_alert_metric(fixture)?;
         ensure!(call_web(fixture)? == 200, "the old release does not serve");
 
+        wait("the record has the failure", TIMEOUT, || {
+            let records = fixture.kubectl(&["get", "configmap/slimfaas-sleep", "--output=yaml"])?;
+            Ok(records.contains(r#""failed":"#).then_some(()))
+        })?;
         fixture.kubectl(&["delete", "pod", "slimfaas-0"])?;
         wait_alert_metric(fixture)?;
 

@@ -117,7 +117,7 @@ fn enforcement_outlives_the_agent_and_ends_with_detach() {
         node.attach()?;
         check("an agent with another layout has attached", &mut server)?;
         drop(node);
-        assert_eq!(Pins::new(&bpffs.pins()).detach()?, 2 + 2 * 2 + 1 + 18);
+        assert_eq!(Pins::new(&bpffs.pins()).detach()?, 2 + 2 * 2 + 1 + 20);
         assert!(!bpffs.pins().try_exists()?);
         assert_eq!((attached(&root)?, attached(&pods)?), (0, 0));
         // No program is attached, so callers are not identified and ports not guarded.
@@ -205,7 +205,7 @@ fn a_failed_start_keeps_attached_programs() {
         node.attach()?;
         assert_eq!((attached(&root)?, attached(&pods)?), (2, 3));
         drop(node);
-        assert_eq!(Pins::new(&bpffs.pins()).detach()?, 2 + 2 * 2 + 1 + 18);
+        assert_eq!(Pins::new(&bpffs.pins()).detach()?, 2 + 2 * 2 + 1 + 20);
         Ok(())
     });
 }

@@ -2,6 +2,7 @@
 
 use anyhow::{Result, ensure};
 use serde_json::json;
+use slimfaas_model::example::UseState;
 use slimfaas_tests::hostile::forge::to_hex;
 
 use super::actor::Actor;
@@ -14,6 +15,7 @@ const CHECK: &str = "GET /health HTTP/1.1\r\n\r\n";
 const SCRAPE: &str = "GET /m HTTP/1.1\r\nX-Prometheus-Scrape-Timeout-Seconds: 9\r\n\r\n";
 const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
 const CHUNKED: &str = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n";
+const UPGRADED: &str = "HTTP/1.1 101 Switching Protocols\r\n\r\n";
 
 /// Both ends of a connection.
 struct Conversation {
@@ -111,6 +113,81 @@ fn checks_and_scrapes_do_not_count_on_a_connection_that_visitors_share() {
         talk.ask(&CHECK.replace("GET", "POST"))?;
         talk.answer(OK)?;
         node.wait_report("a POST is use", |report| report.version > visited)
+    });
+}
+
+fn wait_named(node: &CountingNode, state: UseState, request: &str) -> Result<()> {
+    node.wait_report(&format!("{request:?} is named"), |report| {
+        report.example.as_ref().is_some_and(|example| {
+            example.state == state && example.request == request && example.caller == "edge/envoy"
+        })
+    })
+}
+
+#[test]
+fn reports_name_polls_and_the_websocket_that_follows_a_page_load() {
+    with_fixture("reports_name_polls", |fixture| {
+        let node = CountingNode::new(fixture)?;
+        let mut talk = Conversation::new(&node, "shop/orders", "edge/envoy")?;
+        let mut agent = node.setup.start_agent_with(&[])?;
+        talk.open(POD)?;
+        wait_named(&node, UseState::Open, "")?;
+
+        for request in ["GET /poll", "POST /query"] {
+            talk.ask(&format!("{request}?key=secret HTTP/1.1\r\n\r\n"))?;
+            talk.answer(OK)?;
+            wait_named(&node, UseState::Ended, request)?;
+        }
+
+        // Without an agent, no slot is freed between these requests.
+        agent.terminate(std::time::Duration::from_secs(60))?;
+        for _ in 0..30 {
+            talk.ask(VISIT)?;
+            talk.answer(OK)?;
+        }
+        talk.ask("GET /socket?key=secret HTTP/1.1\r\n\r\n")?;
+        talk.answer(UPGRADED)?;
+        talk.ask("a message")?;
+        let _agent = node.setup.start_agent_with(&[])?;
+        node.next_report("orders")?;
+        wait_named(&node, UseState::Open, "GET /socket")?;
+
+        talk.client.send("close")?;
+        talk.server.send("close")?;
+        wait_named(&node, UseState::Ended, "GET /socket")
+    });
+}
+
+#[test]
+fn a_new_rule_reaches_an_open_websocket_but_not_an_upgrade_to_http2() {
+    with_fixture("a_new_rule_reaches", |fixture| {
+        let node = CountingNode::new(fixture)?;
+        node.setup.api.install("faas", &["faas"]);
+        let mut talk = Conversation::new(&node, "faas/web", "edge/envoy")?;
+        let _agent = node.setup.start_agent_with(&[])?;
+        let wait_open = |what, open| {
+            wait(what, || {
+                Ok(node
+                    .latest_report("web")
+                    .is_some_and(|report| report.open == open))
+            })
+        };
+        let mut annotations = json!({"SlimFaas/Group": "staging"});
+        node.setup.annotate_namespace("faas", &annotations);
+        wait_open("the pod is a member", 0)?;
+
+        talk.open(POD)?;
+        talk.ask("GET /socket HTTP/1.1\r\n\r\n")?;
+        talk.answer(UPGRADED)?;
+        talk.ask("a message")?;
+        wait_open("the WebSocket is use", 1)?;
+
+        annotations["SlimFaas/NoWake"] = "Path:/socket".into();
+        node.setup.annotate_namespace("faas", &annotations);
+        wait_open("the WebSocket is no use", 0)?;
+
+        talk.ask("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")?;
+        wait_open("HTTP/2 is use", 1)
     });
 }
 

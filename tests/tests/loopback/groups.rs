@@ -105,7 +105,8 @@ fn a_call_starts_all_members_and_waits_for_the_slowest() -> Result<()> {
     wait_for(&gateway, "status", "Waits for ledger.")?;
 
     // `web` is ready, but neither a browser nor the first call gets through.
-    let navigation = "GET /function/web/ HTTP/1.1\r\nHost: h\r\nAccept: text/html\r\n\r\n";
+    let navigation = "GET /function/web/ HTTP/1.1\r\nHost: h\r\nAccept: text/html\r\n\
+                      Upgrade-Insecure-Requests: 1\r\n\r\n";
     let page = client::request(gateway.address, navigation)?.text();
     ensure!(page.contains("1 component is still starting."), "{page}");
     ensure!(!page.contains("ledger") && !page.contains("shop"), "{page}");
@@ -127,13 +128,38 @@ fn browsers_get_the_waiting_page_of_the_installation() -> Result<()> {
     )?;
     gateway.wait_until_ready()?;
 
-    let navigation = "GET /function/web/ HTTP/1.1\r\nHost: h\r\nAccept: text/html\r\n\r\n";
+    let navigation = "GET /function/web/ HTTP/1.1\r\nHost: h\r\nAccept: text/html\r\n\
+                      Upgrade-Insecure-Requests: 1\r\n\r\n";
     let page = client::request(gateway.address, navigation)?.text();
 
     let expected = "<h1 class=starting>Acme: Starting the application</h1><progress >";
     ensure!(page.starts_with(expected), "{page}");
     ensure!(page.contains("location.reload()"), "{page}");
     Ok(())
+}
+
+#[test]
+fn why_names_the_path_of_a_poll_or_a_stream_and_the_remedy() -> Result<()> {
+    let gateway = start(&[member("web", "")])?;
+    let wait_for_advice = |expected: &str| {
+        wait_until(expected, LIMIT, || {
+            let group = get_json(&gateway, "/status-group/shop")?;
+            Ok(group["Advice"].to_string().contains(expected))
+        })
+    };
+
+    ensure!(gateway.get("/function/web/hello/you?key=secret")?.status == 200);
+    wait_for_advice("web was last used by GET /hello/you, ")?;
+
+    let mut stream = Connection::open_within(gateway.address, LIMIT)?;
+    stream.send("GET /function/web/stream?chunks=900&delay_ms=1000 HTTP/1.1\r\nHost: h\r\n\r\n")?;
+    ensure!(call(&gateway, "web")? == 200);
+    wait_for_advice("web is kept awake by GET /stream, open for ")?;
+    wait_for(&gateway, "why web", "Path:/stream")?;
+    wait_for(&gateway, "why group/shop", "OnClick")?;
+
+    drop(stream);
+    wait_for_advice("web was last used by GET /stream, ")
 }
 
 #[test]
@@ -290,7 +316,7 @@ fn queued_work_wakes_the_group() -> Result<()> {
 
 #[test]
 fn commands_show_wake_and_stop_a_group() -> Result<()> {
-    let kubernetes_only = r#"SlimFaas/Disposable: "true", SlimFaas/DrainSeconds: "60","#;
+    let kubernetes_only = r#"SlimFaas/SafeToStop: "true", SlimFaas/DrainSeconds: "60","#;
     let gateway = start(&[member("web", ""), member("worker", kubernetes_only)])?;
     wait_for(&gateway, "status", "group/shop   Asleep")?;
     wait_for(&gateway, "status", "\n  worker     Asleep")?;
@@ -411,6 +437,95 @@ fn only_a_person_wakes_a_group_that_is_off() -> Result<()> {
     })?;
     wait_for_replicas(&gateway, "web", 0)?;
     wait_for_replicas(&gateway, "ledger", 0)
+}
+
+/// The header that the button of the waiting page sends.
+const PRESS: &str = "SlimFaas-Wake: 1\r\n";
+
+fn browse(gateway: &Gateway, method: &str, name: &str, headers: &str) -> Result<Connection> {
+    let mut connection = Connection::open_within(gateway.address, LIMIT)?;
+    connection.send(format!(
+        "{method} /function/{name}/ HTTP/1.1\r\nHost: localhost\r\nAccept: text/html\r\n{headers}\r\n"
+    ))?;
+    Ok(connection)
+}
+
+fn head(gateway: &Gateway, name: &str, headers: &str) -> Result<u16> {
+    client::status_of(&browse(gateway, "HEAD", name, headers)?.head()?)
+}
+
+fn load_page(gateway: &Gateway, name: &str) -> Result<String> {
+    let mut connection = browse(gateway, "GET", name, "Sec-Fetch-Mode: navigate\r\n")?;
+    Ok(connection.answer()?.text())
+}
+
+#[test]
+fn only_the_button_of_its_own_page_wakes_a_group_on_click() -> Result<()> {
+    let gateway = start(&[
+        member("web", &always("OnClick")),
+        member("ledger", "SlimFaas/DefaultVisibility: Private,"),
+        member("parked", "SlimFaas/Paused: Stopped,"),
+    ])?;
+    wait_for(&gateway, "why shop", "Off by its schedule")?;
+
+    ensure!(load_page(&gateway, "web")?.contains("<button onclick="));
+    ensure!(call(&gateway, "web")? == 503);
+    ensure!(head(&gateway, "web", "")? == 503);
+    // CORS allows this origin.
+    let cross_origin = format!("{PRESS}Origin: http://blog.localhost\r\n");
+    ensure!(head(&gateway, "web", &cross_origin)? == 503);
+    ensure!(head(&gateway, "ledger", PRESS)? == 404);
+    ensure!(head(&gateway, "parked", PRESS)? == 503);
+    ensure!(run(&gateway, "why shop")?.contains("Off by its schedule"));
+
+    ensure!(head(&gateway, "web", PRESS)? == 204);
+    wait_for(&gateway, "why shop", "Held awake for another 1 h")?;
+    ensure!(call(&gateway, "web")? == 200);
+
+    run(&gateway, "sleep shop --timeout 60")?;
+    ensure!(call(&gateway, "web")? == 503);
+    Ok(())
+}
+
+#[test]
+fn a_press_neither_overrules_off_nor_replaces_a_hold() -> Result<()> {
+    let never_ready = format!(r#"{} SlimFaas/WaitingPage: "true","#, always("OnClick"));
+    let gateway = start(&[
+        member("web", &always("Off")),
+        function("slow", "exec sleep 600", &never_ready),
+    ])?;
+    wait_for(&gateway, "why shop", "Off by its schedule")?;
+
+    ensure!(load_page(&gateway, "web")?.contains("<button hidden>"));
+    ensure!(head(&gateway, "web", PRESS)? == 503);
+    ensure!(call(&gateway, "web")? == 503);
+
+    run(&gateway, "wake slow --for 210m --no-wait")?;
+    ensure!(head(&gateway, "slow", PRESS)? == 204);
+    wait_for(&gateway, "why slow -ojson", "Held awake for another 3 h")
+}
+
+#[test]
+fn a_plain_function_has_one_button_with_any_template() -> Result<()> {
+    for (template, label) in [
+        ("<p>{{state}}<button {{button}}>Go</button>", "Go"),
+        ("<p>{{state}}", "Start for one hour"),
+    ] {
+        let gateway = Gateway::local_with(
+            &function("web", "true", &always("OnClick")),
+            &[("SlimFaas__WaitingPageTemplate", template)],
+        )?;
+        wait_for(&gateway, "why web", "Off by its schedule")?;
+
+        let page = load_page(&gateway, "web")?;
+        let expected = format!("<p>on-click<button onclick=slimfaasWake(this)>{label}</button>");
+        ensure!(page.starts_with(&expected), "{page}");
+        ensure!(page.matches("<button").count() == 1, "{page}");
+
+        ensure!(head(&gateway, "web", PRESS)? == 204);
+        ensure!(call(&gateway, "web")? == 200);
+    }
+    Ok(())
 }
 
 #[test]

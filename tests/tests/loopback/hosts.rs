@@ -116,7 +116,13 @@ fn a_private_functions_host_looks_like_an_unknown_one() -> Result<()> {
         ],
     )?;
     let preflight = "Origin: https://a.example\r\nAccess-Control-Request-Method: PUT\r\n";
-    for (method, headers) in [("GET", "Accept: text/html\r\n"), ("OPTIONS", preflight)] {
+    for (method, headers) in [
+        (
+            "GET",
+            "Accept: text/html\r\nUpgrade-Insecure-Requests: 1\r\n",
+        ),
+        ("OPTIONS", preflight),
+    ] {
         let by_host = |name| {
             send(
                 &gateway,
@@ -341,7 +347,7 @@ fn only_browsers_are_redirected_to_the_trailing_slash() -> Result<()> {
         &gateway,
         "GET /function/shop?a=b",
         "h",
-        "Accept: text/html,*/*\r\n",
+        "Accept: text/html,*/*\r\nUpgrade-Insecure-Requests: 1\r\n",
     )?;
     assert_eq!(
         (answer.status, answer.header("location")),
@@ -359,10 +365,16 @@ fn only_browsers_are_redirected_to_the_trailing_slash() -> Result<()> {
         ),
         (
             "GET /function/shop",
-            "Accept: text/html;q=0, application/json\r\n",
+            "Accept: text/html;q=0, application/json\r\nUpgrade-Insecure-Requests: 1\r\n",
         ),
-        ("POST /function/shop", "Accept: text/html\r\n"),
-        ("GET /function/shop/", "Accept: text/html\r\n"),
+        (
+            "POST /function/shop",
+            "Accept: text/html\r\nUpgrade-Insecure-Requests: 1\r\n",
+        ),
+        (
+            "GET /function/shop/",
+            "Accept: text/html\r\nUpgrade-Insecure-Requests: 1\r\n",
+        ),
     ] {
         assert_eq!(
             send(&gateway, line, "h", headers)?.status,

@@ -13,6 +13,7 @@ use super::client::{self, Answer};
 use super::gateway::{Fixed, Gateway};
 
 const LIMIT: Duration = Duration::from_secs(120);
+const NAVIGATION: &str = "Accept: text/html\r\nUpgrade-Insecure-Requests: 1\r\n";
 const EXAMPLE: &[&str] = &["${SLIMFAAS_EXE}", "example-function"];
 
 /// Starts a local gateway with the function `app`.
@@ -204,6 +205,21 @@ fn a_monitor_that_polls_lets_the_function_sleep() -> Result<()> {
     Ok(())
 }
 
+#[test]
+fn a_monitor_of_the_home_page_sees_no_outage_and_visitors_still_wake() -> Result<()> {
+    let annotations = json!({"SlimFaas/NoWake": "Monitor:/ Kuma, UserAgent:Kuma"});
+    let gateway = start(EXAMPLE, annotations)?;
+    let agent = "User-Agent: Uptime-Kuma/2.0\r\n";
+
+    assert_eq!(send(&gateway, "GET /?check=1", agent)?.status, 200);
+    assert_eq!(send(&gateway, "GET /auth", agent)?.status, 503);
+    assert_eq!(status(&gateway, "NumberRequested")?, 0);
+
+    assert_eq!(send(&gateway, "GET /", "")?.status, 200);
+    assert_eq!(status(&gateway, "NumberRequested")?, 1);
+    Ok(())
+}
+
 /// nginx's `auth_request` copies the client's headers, and takes any 2xx for a login.
 #[test]
 fn no_header_gets_a_success_from_a_sleeping_function() -> Result<()> {
@@ -218,7 +234,7 @@ fn no_header_gets_a_success_from_a_sleeping_function() -> Result<()> {
         "HEAD /status/401",
         "GET /health/../status/401",
     ] {
-        for more in ["", "Accept: text/html\r\n"] {
+        for more in ["", NAVIGATION] {
             let mut connection = client::Connection::open(gateway.address)?;
             connection.send(format!(
                 "{line} HTTP/1.1\r\nHost: app.localhost\r\nUser-Agent: UptimeRobot/2.0\r\n{more}\r\n"
@@ -242,7 +258,7 @@ fn browsers_and_monitors_learn_that_a_start_failed() -> Result<()> {
     });
     let gateway = start(&["/bin/sh", "-c", "exit 1"], annotations)?;
     let page = eventually("the page of a failed start", LIMIT, || {
-        let page = send(&gateway, "GET /", "Accept: text/html\r\n")?;
+        let page = send(&gateway, "GET /", NAVIGATION)?;
         assert_eq!(
             (page.status, page.header("cache-control")),
             (503, Some("no-store"))

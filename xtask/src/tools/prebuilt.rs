@@ -134,6 +134,11 @@ pub(super) const TOOLS: &[Tool] = &[
         package: "traefik=3.7.1",
         binary: "traefik",
     },
+    Tool {
+        name: "valkey-server",
+        package: "valkey-server=9.1.0",
+        binary: "valkey-server",
+    },
 ];
 
 /// Installs the tool `name` below `dir` if necessary, and returns the link to it in `dir/bin`.

@@ -108,12 +108,12 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 
 {{/* Further RBAC rules with `services.enabled`. */}}
 {{- define "slimfaas.serviceRules" -}}
-# Groups give their workers a longer grace period, and suspend their CronJobs during sleep.
+# Groups give their workers a longer grace period, suspend their CronJobs during sleep, and skip the missed runs.
 - apiGroups: [""]
   resources: [pods]
   verbs: [delete]
 - apiGroups: [batch]
-  resources: [cronjobs]
+  resources: [cronjobs, cronjobs/status]
   verbs: [patch]
 # The annotations of a group. A Role grants this only for its own namespace.
 - apiGroups: [""]

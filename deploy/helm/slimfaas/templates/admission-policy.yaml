@@ -4,7 +4,7 @@
 {{- $groups := list "" "apps" "batch" "discovery.k8s.io" "events.k8s.io" }}
 
 {{- /* By resource: the one field of the spec and the one annotation that an update may change, and the value that stops it. */}}
-{{- $fields := dict "cronjobs.batch" "suspend" "jobs.batch" "suspend" }}
+{{- $fields := dict "cronjobs.batch" "suspend" "cronjobs.batch/status" "suspend" "jobs.batch" "suspend" }}
 {{- $annotations := dict "pods" "controller.kubernetes.io/pod-deletion-cost" "jobs.batch" "SlimFaas/Held" }}
 {{- $_ := set $annotations "statefulsets.apps/status" "slimfaas.io/uninstalling" }}
 {{- $stops := dict "cronjobs.batch" true }}
@@ -110,6 +110,12 @@ spec:
         && {{ include "slimfaas.celUnchanged" (list ".metadata" "'annotations', 'generation', 'managedFields'") }}
         && {{ include "slimfaas.celUnchanged" (list ".metadata.?annotations.orValue({})" "variables.annotation") }}
         && {{ include "slimfaas.celUnchanged" (list ".?spec.orValue({})" "variables.field") }}
+    # Kubernetes would start a missed run when a CronJob is resumed.
+    - name: skipsRuns
+      expression: >-
+        variables.resource == 'cronjobs.batch/status' && oldObject.spec.?suspend.orValue(false)
+        && {{ include "slimfaas.celUnchanged" (list ".metadata" "'managedFields'") }}
+        && {{ include "slimfaas.celUnchanged" (list ".?status.orValue({})" "'lastScheduleTime'") }}
 
     # The gateway's own objects. RBAC restricts the names of its ConfigMaps.
     - name: isOwnSlice
@@ -151,8 +157,8 @@ spec:
     # The owner's stop has a field manager. That of a gateway has none, or one of ours, which a second update removes.
     - name: resumes
       expression: >-
-        variables.stopValue != optional.none() && variables.changesOnlyItsField
-        && (variables.oldValue == variables.stopValue || variables.oldValue == variables.newValue)
+        (variables.skipsRuns || (variables.stopValue != optional.none() && variables.changesOnlyItsField
+        && (variables.oldValue == variables.stopValue || variables.oldValue == variables.newValue)))
         && (size(variables.managers) == 0 || variables.managers.exists(manager, manager in ['slimfaas', 'slimfaas-sleep']))
     - name: removesRecords
       expression: >-
@@ -211,7 +217,7 @@ spec:
     - expression: >-
         variables.resource == 'jobs.batch'
         ? variables.isRun && (request.operation != 'UPDATE' || variables.changesOnlyItsField)
-        : variables.scalesWorkload || variables.startsFormerVersion || variables.changesOnlyItsField
+        : variables.scalesWorkload || variables.startsFormerVersion || variables.changesOnlyItsField || variables.skipsRuns
         || variables.isOwnSlice || variables.isWakeService || variables.isOwnEvent || variables.createsOwnSecret
         || variables.resource in ['configmaps', 'pods/resize', 'pods/eviction']
         || (variables.resource == 'pods' && request.operation == 'DELETE')

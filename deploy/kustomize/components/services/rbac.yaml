@@ -2,12 +2,12 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata: {name: slimfaas-services, namespace: default}
 rules:
-  # Groups give their workers a longer grace period, and suspend their CronJobs during sleep.
+  # Groups give their workers a longer grace period, suspend their CronJobs during sleep, and skip the missed runs.
   - apiGroups: [""]
     resources: [pods]
     verbs: [delete]
   - apiGroups: [batch]
-    resources: [cronjobs]
+    resources: [cronjobs, cronjobs/status]
     verbs: [patch]
   # The annotations of a group. A Role grants this only for its own namespace.
   - apiGroups: [""]

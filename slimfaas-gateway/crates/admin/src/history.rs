@@ -5,7 +5,7 @@
 //! `explanation` derives its state, and `failures` diagnoses failed starts. `worker` records what
 //! has to be polled, `file` persists the history, and `views` converts it into the API's models.
 //! `group` derives the state of a group, `last_wake` explains the time of its last wake, and
-//! `sleep_time` adds up the time asleep.
+//! `sleep_time` adds up the time asleep. `use_advice` names the request that keeps a function awake.
 
 mod explanation;
 mod failures;
@@ -14,6 +14,7 @@ mod group;
 mod last_wake;
 mod record;
 mod sleep_time;
+pub(crate) mod use_advice;
 pub(crate) mod views;
 mod worker;
 
@@ -22,6 +23,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use slimfaas_api::history::{HistoryEntry, HistoryKind};
+use slimfaas_model::example::UseExample;
 use slimfaas_model::function::FunctionId;
 use slimfaas_orchestrator::ScaleError;
 use slimfaas_platform::clock;
@@ -61,6 +63,8 @@ struct Records {
     expired_lease: Option<String>,
     /// The namespaces with a new decision, diagnosis or event.
     changed_namespaces: BTreeSet<Arc<str>>,
+    /// The use of each function that the status of its namespace shows.
+    published_uses: BTreeMap<FunctionId, UseExample>,
 }
 
 impl History {

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 use std::{fs, io};
 
 use super::observed::{CgroupId, FoundCgroups, PodCgroup};
@@ -44,6 +45,24 @@ pub(crate) fn has_container(pod: &Path, container: CgroupId) -> bool {
 /// removed, unless the two cancel out.
 pub(crate) fn read_stat(root: &Path) -> Option<Vec<u8>> {
     fs::read(root.join("cgroup.stat")).ok()
+}
+
+/// Reads the CPU time of a cgroup. The v2 hierarchy has it even if the controller is attached to v1.
+pub(crate) fn read_cpu_used(cgroup: &Path) -> Option<Duration> {
+    read_micros(&cgroup.join("cpu.stat"), "usage_usec ")
+}
+
+/// Reads the time for which a cgroup has waited for a CPU, if the kernel has pressure stall
+/// information (PSI).
+pub(crate) fn read_cpu_stalled(cgroup: &Path) -> Option<Duration> {
+    read_micros(&cgroup.join("cpu.pressure"), "total=")
+}
+
+/// Reads the number that follows the first `label` in a file.
+fn read_micros(file: &Path, label: &str) -> Option<Duration> {
+    let text = fs::read_to_string(file).ok()?;
+    let (_, rest) = text.split_once(label)?;
+    rest.lines().next()?.parse().ok().map(Duration::from_micros)
 }
 
 /// Returns the children of the root, which together contain the pods and the node's services.
@@ -242,6 +261,23 @@ mod tests {
         check(&Root::Container(""), &kind, &["kubelet.slice"]);
         check(&Root::Container("0\n"), &["init", "kubepods"], &[""]);
         check(&Root::Container(""), &["kubepods/burstable"], &[""]);
+    }
+
+    #[test]
+    fn reads_cpu_times_with_and_without_psi() {
+        let dir = tempfile::tempdir().unwrap();
+        let read = || {
+            [read_cpu_used(dir.path()), read_cpu_stalled(dir.path())]
+                .map(|time| Some(time?.as_micros()))
+        };
+        assert_eq!(read(), [None, None]);
+
+        fs::write(dir.path().join("cpu.stat"), "usage_usec 70\nuser_usec 50\n").unwrap();
+        assert_eq!(read(), [Some(70), None]);
+
+        let pressure = "some avg10=0.00 total=9\nfull avg10=0.00 total=4\n";
+        fs::write(dir.path().join("cpu.pressure"), pressure).unwrap();
+        assert_eq!(read(), [Some(70), Some(9)]);
     }
 
     #[test]

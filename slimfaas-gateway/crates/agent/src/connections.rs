@@ -14,6 +14,7 @@ use slimfaas_ebpf::contract::{CallerConnections, Connections, Identity};
 use slimfaas_kube_objects::object::PodOwner;
 use slimfaas_model::access::visibility::CallerSelector;
 use slimfaas_model::agent::PodConnections;
+use slimfaas_model::example::{UseExample, UseState};
 use slimfaas_model::scaling::group::GroupId;
 use slimfaas_model::time::duration::millis;
 
@@ -51,6 +52,15 @@ impl CallerKey {
 
 /// The direct connections of each pod's callers.
 pub(crate) type CallerCounts = BTreeMap<CgroupId, BTreeMap<CallerKey, CallerConnections>>;
+
+/// The part of a [`UseExample`] that the kernel knows. Its time is that of `CLOCK_MONOTONIC`.
+pub(crate) struct CallerUse {
+    pub(crate) state: UseState,
+    pub(crate) at: Duration,
+    pub(crate) request: String,
+}
+
+pub(crate) type CallerUses = BTreeMap<(CgroupId, CallerKey), CallerUse>;
 
 /// The group and the workload's name of a caller.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -90,6 +100,7 @@ struct CountedCaller {
     changed_at: Duration,
     /// Time of the last use; zero if there was none.
     used_at: Duration,
+    example: Option<CallerUse>,
 }
 
 impl CountedCaller {
@@ -117,7 +128,29 @@ impl CountedCaller {
             busy,
             changed_at,
             used_at,
+            example: None,
         }
+    }
+
+    /// Prefers a `sampled` request to the former example, and both to a mere connection, as long as
+    /// they agree with the counts.
+    fn update_example(&mut self, sampled: Option<CallerUse>) -> &CallerUse {
+        let (state, at) = match self.busy {
+            0 => (UseState::Ended, self.used_at),
+            _ if self.changed_at.is_zero() => (UseState::Open, self.used_at),
+            _ => (UseState::Open, self.changed_at),
+        };
+        let former = self.example.take().filter(|former| match former.state {
+            // A request that is still open is sampled again.
+            UseState::Open => former.request.is_empty(),
+            UseState::Ended => former.at + SILENCE_MAX >= at,
+        });
+
+        let mut known = sampled.into_iter().chain(former);
+        let example = known.find(|example| example.state == state);
+        let request = String::new();
+        self.example
+            .insert(example.unwrap_or(CallerUse { state, at, request }))
     }
 
     fn is_recent(&self, now: Duration) -> bool {
@@ -211,6 +244,7 @@ impl PodCallers {
                 if let Some(former) = former_callers.remove(&key) {
                     caller.workload = caller.workload.or(former.workload);
                     caller.used_at = caller.used_at.max(former.used_at);
+                    caller.example = former.example;
                 }
                 if let Some(pod) = pods.get(&cgroup) {
                     caller.relation = caller.relation_to(pod, &self.monitors);
@@ -228,6 +262,26 @@ impl PodCallers {
                     .insert(command.key, command);
             }
         }
+    }
+
+    /// Takes a pod's requests from `sampled`, and returns its most relevant use. `booted_at` is the
+    /// origin of `CLOCK_MONOTONIC`, in Unix milliseconds.
+    pub(crate) fn update_example(
+        &mut self,
+        pod: CgroupId,
+        sampled: &mut CallerUses,
+        booted_at: u64,
+    ) -> Option<UseExample> {
+        let mut examples = Vec::new();
+        for caller in self.pods.get_mut(&pod)?.values_mut() {
+            if caller.relation == CallerRelation::User && !caller.used_at.is_zero() {
+                let name = caller.name();
+                let used = caller.update_example(sampled.remove(&(pod, caller.key)));
+                let at = booted_at + millis(used.at);
+                examples.push(UseExample::new(used.state, at, &used.request, &name));
+            }
+        }
+        examples.into_iter().max_by_key(UseExample::relevance)
     }
 
     /// Returns the callers that no report needs any more. The latest user is needed for the time of
@@ -295,7 +349,9 @@ impl PodCallers {
             version: millis(used_at),
             idle_ms: millis(now.saturating_sub(used_at)),
             callers: distinct(caller_names).take(CALLERS_MAX).collect(),
+            example: None,
             members: distinct(member_names).collect(),
+            ..PodConnections::default()
         }
     }
 }

@@ -25,8 +25,8 @@ use rustix::process::{Resource, Rlimit};
 use slimfaas_ebpf::contract::{KernelSetting, map_names};
 
 pub(crate) use self::arrivals::{ArrivalCounters, ThawReports};
-pub(crate) use self::commands::KernelCommands;
 use self::commands::TRACEPOINTS;
+pub(crate) use self::commands::{CommandMap, KernelCommands};
 pub(crate) use self::connections::ConnectionCounts;
 pub use self::error::KernelError;
 pub(crate) use self::maps::now;
@@ -39,7 +39,7 @@ use super::desired::{MapChange, MapContents};
 pub use crate::denials::KernelDenial;
 
 /// The maps that outlive the agent.
-const PINNED: [&str; 18] = [
+const PINNED: [&str; 20] = [
     map_names::CGROUPS,
     map_names::KNOWN,
     map_names::GUARDS,
@@ -58,6 +58,8 @@ const PINNED: [&str; 18] = [
     map_names::COUNTED,
     map_names::SAMPLES,
     map_names::COMMANDS,
+    map_names::DESCENDANTS,
+    map_names::COMMAND_COUNTS,
 ];
 
 /// Arguments of [`Kernel::load`].

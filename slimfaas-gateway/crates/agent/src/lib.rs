@@ -9,7 +9,7 @@
 //!    sleeping functions to a gateway.
 //! 4. [`kernel`] loads the programs and writes their maps, and [`freezer`] freezes idle pods.
 //! 5. `sampler` reads the use of pods: their direct `connections` without the `requests` of
-//!    monitors, and the `commands` of people.
+//!    monitors, the `commands` of people, and their `cpu` time.
 //! 6. `gateways` reports the result, with the `denials`. `status` serves probes and metrics.
 //!
 //! [`capabilities`] reports what a node lacks, and `paths` locates the cgroups and the bpffs.
@@ -21,6 +21,7 @@ pub mod capabilities;
 mod cgroups;
 mod commands;
 mod connections;
+mod cpu;
 mod denials;
 pub mod desired;
 pub mod freezer;

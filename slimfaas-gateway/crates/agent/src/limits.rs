@@ -64,8 +64,8 @@ pub(crate) enum AgentLimit {
     /// A pod's or a namespace's share of the sampled requests.
     #[error("requests of monitors may keep pods in the namespace awake")]
     MonitorRequests,
-    /// Commands in one container.
-    #[error("only the oldest commands in a container keep its pod awake")]
+    /// Commands in one pod, or their descendants.
+    #[error("only the oldest commands in a pod keep it awake")]
     Commands,
     /// Members of a group that are connected to one pod.
     #[error("further members that are connected to a pod do not affect the order of stops")]

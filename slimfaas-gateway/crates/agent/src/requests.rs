@@ -1,17 +1,19 @@
 //! Decides which of the requests that the kernel has sampled come from monitors. Pure.
 //!
 //! The kernel counts a sampled request as busy, but leaves the time of its use to this module.
-//! Samples may contain credentials, so nothing of them is logged or reported.
+//! Samples may contain credentials, so only the method and the path are reported.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
+use std::time::Duration;
 
 use slimfaas_ebpf::contract::{RequestSlot, SAMPLES_MAX, SAMPLES_PER_CALLER, SampledRequest};
 use slimfaas_model::access::path::RequestPath;
+use slimfaas_model::example::{UseState, describe_request};
 use slimfaas_model::monitor::{MonitorRules, SCRAPE_HEADER};
 
-use crate::connections::{CallerCounts, CallerKey};
+use crate::connections::{CallerCounts, CallerKey, CallerUse, CallerUses, open_count};
 use crate::limits::largest_holder;
 use crate::observed::CgroupId;
 
@@ -19,10 +21,13 @@ use crate::observed::CgroupId;
 const FIELDS_MAX: usize = 64;
 /// One pod's share of the kernel's samples between two readings.
 const KEPT_PER_POD: u32 = SAMPLES_PER_CALLER;
+/// Unanswered requests of one caller that stay sampled although they are use, so that they can be
+/// named, and a new `SlimFaas/NoWake` applies to them.
+const STREAMS_PER_CALLER: u32 = SAMPLES_PER_CALLER / 2;
 /// Number of samples from which namespaces compete for the kernel's map.
 const CROWDED_SAMPLES: usize = SAMPLES_MAX as usize / 4 * 3;
 
-/// A GET or HEAD request on a direct connection.
+/// A GET, HEAD or POST request on a direct connection.
 pub(crate) struct RequestSample {
     pub(crate) slot: RequestSlot,
     pub(crate) caller: CallerKey,
@@ -38,10 +43,12 @@ pub(crate) struct ClassifiedSamples {
     pub(crate) finished: Vec<RequestSlot>,
     /// The pods that have exceeded their share.
     pub(crate) crowded: BTreeSet<CgroupId>,
+    /// Each caller's oldest unanswered request that is use, or else its latest one.
+    pub(crate) uses: CallerUses,
 }
 
-/// Corrects `counts` by `samples`, which must be read later. `read_during` spans the reading of the
-/// counts, in nanoseconds of `CLOCK_MONOTONIC`.
+/// Corrects `counts` by `samples`, which must be read later, and be sorted by their start.
+/// `read_during` spans the reading of the counts, in nanoseconds of `CLOCK_MONOTONIC`.
 pub(crate) fn classify<'a>(
     samples: &[RequestSample],
     counts: &mut CallerCounts,
@@ -50,6 +57,8 @@ pub(crate) fn classify<'a>(
 ) -> ClassifiedSamples {
     let mut classified = ClassifiedSamples::default();
     let mut kept = BTreeMap::<CgroupId, u32>::new();
+    let mut streams = BTreeMap::<_, u32>::new();
+    let has_room = samples.len() < CROWDED_SAMPLES / 2;
 
     for RequestSample {
         slot,
@@ -67,14 +76,36 @@ pub(crate) fn classify<'a>(
             .or_default()
             .entry(*caller)
             .or_default();
+        let is_unanswered = request.ended_at == 0;
         let is_monitor = rules_of(slot.pod).is_some_and(|rules| is_monitor(head, rules));
         if !is_monitor || request.is_counted == 0 {
             counts.used_at = counts.used_at.max(request.began_at).max(request.ended_at);
-            classified.finished.push(*slot);
+
+            let is_open = is_unanswered && request.is_counted != 0 && open_count(counts.open) > 0;
+            let streams = streams.entry((slot.pod, slot.caller)).or_default();
+            if is_open && has_room && *streams < STREAMS_PER_CALLER {
+                *streams += 1;
+            } else {
+                classified.finished.push(*slot);
+            }
+
+            let key = (slot.pod, *caller);
+            let earlier = classified.uses.get(&key);
+            if earlier.is_none_or(|earlier| earlier.state == UseState::Ended) {
+                let used = CallerUse {
+                    state: if is_open {
+                        UseState::Open
+                    } else {
+                        UseState::Ended
+                    },
+                    at: Duration::from_nanos(request.began_at.max(request.ended_at)),
+                    request: describe(head).unwrap_or_default(),
+                };
+                classified.uses.insert(key, used);
+            }
             continue;
         }
 
-        let is_unanswered = request.ended_at == 0;
         if is_unanswered || request.ended_at >= *read_during.start() {
             counts.idle = counts.idle.wrapping_add(1);
         }
@@ -99,11 +130,22 @@ pub(crate) fn crowding_namespace<'a>(
     largest_holder(namespaces.map(|namespace| (namespace, 1)), CROWDED_SAMPLES)
 }
 
+/// Returns `None` if the head ends within the path, or has a whole URL, which may hold a password.
+fn describe(head: &[u8]) -> Option<String> {
+    let line = head.utf8_chunks().next()?.valid().lines().next()?;
+    let (method, target) = line.split_once(' ')?;
+    let (path, _rest) = target.split_once([' ', '?', '#'])?;
+    path.starts_with('/')
+        .then(|| describe_request(method, path))
+}
+
 fn is_monitor(head: &[u8], rules: &MonitorRules) -> bool {
     let mut fields = [httparse::EMPTY_HEADER; FIELDS_MAX];
     let mut request = httparse::Request::new(&mut fields);
     // The complete lines of a truncated head are parsed too.
-    let (Ok(_), Some(target)) = (request.parse(head), request.path) else {
+    let (Ok(_), Some("GET" | "HEAD"), Some(target)) =
+        (request.parse(head), request.method, request.path)
+    else {
         return false;
     };
 
@@ -122,6 +164,7 @@ fn is_monitor(head: &[u8], rules: &MonitorRules) -> bool {
 mod tests {
     use slimfaas_ebpf::contract::CallerConnections;
     use slimfaas_model::access::path::PathPrefix;
+    use slimfaas_model::monitor::UserAgentRule;
 
     use super::*;
 
@@ -131,7 +174,10 @@ mod tests {
     fn rules() -> MonitorRules {
         MonitorRules {
             paths: vec![PathPrefix::new("/health")],
-            user_agents: vec!["kuma".to_owned()],
+            user_agents: vec![UserAgentRule {
+                part: "kuma".to_owned(),
+                path: None,
+            }],
         }
     }
 
@@ -173,6 +219,7 @@ mod tests {
                 true,
             ),
             (VISIT, false),
+            ("POST /health HTTP/1.1\r\n\r\n", false),
             ("GET /healthy HTTP/1.1\r\nReferer: kuma\r\n\r\n", false),
             ("GET /health/../cart HTTP/1.1\r\n\r\n", false),
             ("GET /health", false),
@@ -217,5 +264,23 @@ mod tests {
 
         assert_eq!(classified.finished.len(), 3);
         assert_eq!(classified.crowded, [0].into());
+    }
+
+    #[test]
+    fn the_oldest_streams_stay_sampled_so_that_a_new_rule_reaches_them() {
+        let samples: Vec<_> = (1..=u64::from(STREAMS_PER_CALLER) + 1)
+            .map(|at| sample(&format!("GET /health/{at}?key HTTP/1.1\r\n\r\n"), at, 0))
+            .collect();
+        let caller = CallerKey::UNTRACKED;
+        let mut counts = CallerCounts::new();
+        counts.entry(0).or_default().entry(caller).or_default().open = 5;
+
+        let unlisted = classify(&samples, &mut counts, &(10..=20), |_| None);
+        assert_eq!(unlisted.finished.len(), 1);
+        assert_eq!(unlisted.uses[&(0, caller)].request, "GET /health/1");
+
+        let (counts, listed) = classified(&samples[..4]);
+        assert_eq!(counts.idle, 4);
+        assert!(listed.uses.is_empty());
     }
 }

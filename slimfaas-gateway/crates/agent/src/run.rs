@@ -899,7 +899,7 @@ impl Agent {
 
         let sample = self
             .sampler
-            .sample(&mut self.kernel, &self.observed, &self.enforced);
+            .sample(&self.kernel, &self.observed, &self.enforced);
         let connections = match sample {
             Ok(connections) => connections,
             Err(error) => {

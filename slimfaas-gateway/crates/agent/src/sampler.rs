@@ -1,4 +1,5 @@
-//! Reads from the kernel who uses the pods of this node, and keeps room in its maps.
+//! Reads from the kernel who uses the pods of this node and which of them are busy, and keeps room
+//! in its maps.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -6,12 +7,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use slimfaas_model::access::visibility::CallerSelector;
-use slimfaas_model::agent::PodConnections;
+use slimfaas_model::agent::{PodConnections, PodWork, WorkKind};
+use slimfaas_model::time::duration::millis;
+use slimfaas_platform::clock;
 
 use crate::api_server::objects::NodePod;
 use crate::commands::ContainerCommands;
-use crate::connections::{self, CallerCounts, CallerKey, CallingWorkload, PodCallers};
-use crate::kernel::{self, ConnectionCounts, Kernel, KernelCommands, KernelError};
+use crate::connections::{self, CallerCounts, CallerKey, CallerUses, CallingWorkload, PodCallers};
+use crate::cpu::{self, CpuMeter};
+use crate::kernel::{self, CommandMap, ConnectionCounts, Kernel, KernelCommands, KernelError};
 use crate::limits::{AgentLimit, ExceededLimits};
 use crate::observed::{CgroupId, ObservedState, PodCgroup};
 use crate::policy::NodePolicy;
@@ -24,8 +28,9 @@ type LocalPods<'a> = BTreeMap<CgroupId, &'a NodePod>;
 
 pub(crate) struct UseSampler {
     callers: PodCallers,
-    /// The pod of each container that runs a command; `None` if it is not a pod of this node.
-    container_pods: BTreeMap<CgroupId, Option<CgroupId>>,
+    commands: CommandReading,
+    descendants: CommandReading,
+    cpu_meters: BTreeMap<CgroupId, CpuMeter>,
     /// The end of each namespace's [`CROWDING_PAUSE`].
     unsampled_until: BTreeMap<Arc<str>, Duration>,
     /// The programs that follow requests are attached to all pods that need them.
@@ -38,7 +43,9 @@ impl UseSampler {
     pub(crate) fn new(monitors: Vec<CallerSelector>) -> Self {
         Self {
             callers: PodCallers::new(monitors),
-            container_pods: BTreeMap::new(),
+            commands: CommandReading::default(),
+            descendants: CommandReading::default(),
+            cpu_meters: BTreeMap::new(),
             unsampled_until: BTreeMap::new(),
             is_following: false,
             exceeded: ExceededLimits::new(),
@@ -65,6 +72,8 @@ impl UseSampler {
         let followed = followed_pods(observed);
         let cgroups = observed.cgroups.pods.values();
         let existing: BTreeSet<_> = cgroups.map(|cgroup| cgroup.id).collect();
+        self.cpu_meters
+            .retain(|cgroup, _| followed.contains_key(cgroup));
 
         self.is_following = false;
         let counts = &kernel.connections;
@@ -94,7 +103,7 @@ impl UseSampler {
     /// Returns a report on each pod of a function or a member.
     pub(crate) fn sample(
         &mut self,
-        kernel: &mut Kernel,
+        kernel: &Kernel,
         observed: &ObservedState,
         policy: &NodePolicy,
     ) -> Result<Vec<PodConnections>, KernelError> {
@@ -105,12 +114,12 @@ impl UseSampler {
         let counts = &kernel.connections;
         let now = kernel::now();
 
-        let mut reading = self.read_callers(counts, &pods)?;
+        let (mut reading, mut uses) = self.read_callers(counts, &pods)?;
         if !self.unsampled_until.is_empty() {
             self.select_sampled(counts, observed)?;
         }
         self.evict_callers(counts, &pods, &mut reading)?;
-        if let Some(commands) = &mut kernel.commands {
+        if let Some(commands) = &kernel.commands {
             self.add_commands(commands, observed, &pods, &mut reading)?;
         }
         self.callers.update(
@@ -127,12 +136,15 @@ impl UseSampler {
             }
         }
 
+        let booted_at = clock::unix_millis().saturating_sub(millis(kernel::now()));
         let mut reports = Vec::new();
         for (pod, cgroup) in reported_pods(observed) {
             let Ok(total) = counts.read(cgroup.id) else {
                 continue;
             };
             let mut report = self.callers.report(pod, cgroup.id, total, now);
+            report.work = self.measure_work(pod, cgroup, now);
+            report.example = self.callers.update_example(cgroup.id, &mut uses, booted_at);
             if let Some(limit) = connections::limit_members(&mut report) {
                 self.record(limit, pod);
             }
@@ -146,7 +158,7 @@ impl UseSampler {
         &mut self,
         counts: &ConnectionCounts,
         pods: &LocalPods<'_>,
-    ) -> Result<CallerCounts, KernelError> {
+    ) -> Result<(CallerCounts, CallerUses), KernelError> {
         let began_at = nanos_now();
         let mut reading = counts.callers()?;
         let read_during = began_at..=nanos_now();
@@ -179,7 +191,7 @@ impl UseSampler {
         for pod in classified.crowded.iter().filter_map(|pod| pods.get(pod)) {
             self.record(AgentLimit::MonitorRequests, pod);
         }
-        Ok(reading)
+        Ok((reading, classified.uses))
     }
 
     /// Keeps room in the kernel's map of callers, at the expense of the namespace that uses most of
@@ -212,21 +224,92 @@ impl UseSampler {
         Ok(())
     }
 
-    /// Adds a busy connection for each container in which a person runs a command.
+    /// Adds a busy connection for each container in which a person runs a command, and finds the
+    /// processes that commands have left behind.
     fn add_commands(
         &mut self,
-        kernel: &mut KernelCommands,
+        kernel: &KernelCommands,
         observed: &ObservedState,
         pods: &LocalPods<'_>,
         reading: &mut CallerCounts,
     ) -> Result<(), KernelError> {
+        let exceeded = &mut self.exceeded;
+        self.commands
+            .read(&kernel.running, observed, pods, exceeded)?;
+        for cgroup in &self.commands.pods {
+            let callers = reading.entry(*cgroup).or_default();
+            callers.entry(CallerKey::Command).or_default().open += 1;
+        }
+
+        if self.descendants.read_at + cpu::WINDOW <= kernel::now() {
+            self.descendants
+                .read(&kernel.descendants, observed, pods, exceeded)?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether a pod is busy. Its cgroup is read only once in each [`cpu::WINDOW`].
+    fn measure_work(&mut self, pod: &NodePod, cgroup: &PodCgroup, now: Duration) -> PodWork {
+        // A daemon that a hook has started would delay every stop.
+        if let Some(access) = &pod.access
+            && !access.has_start_hook
+            && self.descendants.pods.contains(&cgroup.id)
+        {
+            return PodWork::Busy(WorkKind::Process);
+        }
+
+        let Some(meter) = self.cpu_meters.get_mut(&cgroup.id) else {
+            // The pod's start is no work, but a job may fail its readiness probe later.
+            if pod.is_ready
+                && let Some(used) = cgroups::read_cpu_used(&cgroup.path)
+            {
+                let meter = CpuMeter::new(used, cgroups::read_cpu_stalled(&cgroup.path), now);
+                self.cpu_meters.insert(cgroup.id, meter);
+            }
+            return PodWork::Unmeasured;
+        };
+
+        if meter.is_due(now)
+            && let Some(used) = cgroups::read_cpu_used(&cgroup.path)
+        {
+            meter.record(used, || cgroups::read_cpu_stalled(&cgroup.path), now);
+        }
+        meter.work()
+    }
+
+    fn record(&mut self, limit: AgentLimit, pod: &NodePod) {
+        self.exceeded
+            .insert(limit, Arc::clone(&pod.owner.namespace));
+    }
+}
+
+/// The last reading of a [`CommandMap`].
+#[derive(Default)]
+struct CommandReading {
+    read_at: Duration,
+    /// The pod of each container with a process that is too old for a probe.
+    pods: Vec<CgroupId>,
+    /// The pod of each container in the map; `None` if it is not a pod of this node.
+    container_pods: BTreeMap<CgroupId, Option<CgroupId>>,
+}
+
+impl CommandReading {
+    /// Reads `map` again, and records the pods that have used up their share.
+    fn read(
+        &mut self,
+        map: &CommandMap,
+        observed: &ObservedState,
+        pods: &LocalPods<'_>,
+        exceeded: &mut ExceededLimits,
+    ) -> Result<(), KernelError> {
         let now = kernel::now();
-        let mut containers = ContainerCommands::group(kernel.read()?);
+        let mut containers = ContainerCommands::group(map.read()?);
         // Most probes end before their pod has to be found.
         containers.retain(|_, commands| commands.outlasts_probe(Duration::ZERO, now));
         self.container_pods
             .retain(|container, _| containers.contains_key(container));
 
+        self.pods.clear();
         for (container, commands) in containers {
             let entry = self.container_pods.entry(container);
             let cgroup = *entry.or_insert_with(|| find_pod(observed, container));
@@ -234,23 +317,17 @@ impl UseSampler {
                 continue;
             };
 
-            for pid in commands.surplus() {
-                kernel.remove(pid)?;
-                self.record(AgentLimit::Commands, pod);
+            if commands.fills_share() {
+                exceeded.insert(AgentLimit::Commands, Arc::clone(&pod.owner.namespace));
             }
             if let Some(access) = &pod.access
                 && commands.outlasts_probe(access.probe_timeout, now)
             {
-                let callers = reading.entry(*cgroup).or_default();
-                callers.entry(CallerKey::Command).or_default().open += 1;
+                self.pods.push(*cgroup);
             }
         }
+        self.read_at = now;
         Ok(())
-    }
-
-    fn record(&mut self, limit: AgentLimit, pod: &NodePod) {
-        self.exceeded
-            .insert(limit, Arc::clone(&pod.owner.namespace));
     }
 }
 

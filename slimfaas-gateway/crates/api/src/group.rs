@@ -36,7 +36,8 @@ pub struct GroupOverview {
     /// CPU and memory requests that stopped and frozen pods leave to others now.
     #[serde(default, skip_serializing_if = "Resources::is_zero")]
     pub saved_requests: Resources,
-    /// The setting that each GitOps tool needs, and the members whose work may not wake the group.
+    /// The setting that each GitOps tool needs, the use that keeps each member awake, and the
+    /// members whose work may not wake the group.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub advice: Vec<String>,
     /// The members, sorted by name.
@@ -80,9 +81,12 @@ pub struct MemberRequest {
 }
 
 impl GroupOverview {
-    /// Returns the phase for people to read, in which a group with running pods is not asleep.
+    /// Returns the phase for people to read, in which a group with running pods is not asleep, and
+    /// one that waits for its first ready pod is not awake.
     pub fn displayed_phase(&self) -> GroupPhase {
+        let ready = self.members.iter().map(|member| member.number_ready).max();
         match self.phase {
+            GroupPhase::Awake if ready == Some(0) => GroupPhase::Starting,
             GroupPhase::Asleep if self.state == FunctionState::Awake => GroupPhase::Idle,
             phase => phase,
         }

@@ -37,7 +37,7 @@ pub struct FunctionHistory {
     /// Dependencies that do not exist or form a cycle.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub dependency_problems: Vec<Problem>,
-    /// The setting that the function's GitOps tool needs.
+    /// The setting that the function's GitOps tool needs, and the use that keeps the function awake.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub advice: Vec<String>,
     /// The state of the pods' guards, if the function wants them.

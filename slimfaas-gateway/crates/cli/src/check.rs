@@ -14,8 +14,8 @@ use slimfaas_scaler::scraper::query_problems;
 
 use crate::connection::ClusterOptions;
 use crate::manifests::{
-    self, CheckReport, Examination, Finding, GroupPreview, Manifests, NamespaceGroups, Origin,
-    Permission, ScalerRules, Severity, SleepObstacle, SleepingMember,
+    self, CheckReport, CronJobFate, Examination, Finding, GroupPreview, Manifests, NamespaceGroups,
+    Origin, Permission, ScalerRules, Severity, SleepObstacle, SleepingMember,
 };
 use crate::output::{OutputOptions, note, printable, table, wrap, wrap_advice};
 
@@ -36,7 +36,16 @@ const TEMPLATE_MARKERS: [&str; 3] = ["Chart.yaml", "kustomization.yaml", "kustom
 
 const PREVIEW_LEGEND: &str = "\
 Only volume claims are kept. Memory and all other files are reset.
-At run time, a member also stays up until the members that call it have stopped.";
+At run time, a member also stays up until the members that call it have stopped.
+A member that uses more than 0.1 CPU delays the stop for up to an hour. A job that mostly
+waits gets SIGTERM, at which some workers, such as Sidekiq, abort it.";
+
+/// The ways in which a wake differs from a start by hand.
+const WAKE_LEGEND: &str = "
+During a wake, a gateway accepts connections to these ports. A port check such as `nc -z`
+succeeds early, so order starts with SlimFaas/DependsOn. The application sees the gateway's
+address, so its own rules by client address do not hold.
+";
 
 const STANDARD_INPUT: &str = "-";
 
@@ -351,9 +360,9 @@ fn describe_group(group: &GroupPreview, findings: &[Finding]) -> String {
         text += &table(titles, group.sleeps.iter().map(member_row));
         text += &format!("\n{PREVIEW_LEGEND}\n\n{}\n", describe_wakes(group));
     }
-    if !group.suspends.is_empty() {
-        text += "CronJobs that are suspended during sleep:\n";
-        wrap(&group.suspends.join(", "), "  ", &mut text);
+    if !group.cron_jobs.is_empty() {
+        let rows = group.cron_jobs.iter().map(cron_job_row);
+        text += &table(["CRONJOB", "DURING SLEEP"], rows);
         text += "\n";
     }
 
@@ -366,11 +375,16 @@ fn describe_group(group: &GroupPreview, findings: &[Finding]) -> String {
     text + &obstacles.describe(" stays up")
 }
 
+fn cron_job_row((name, fate): (&String, &CronJobFate)) -> [String; 2] {
+    let effect = match fate {
+        CronJobFate::OnTime => "runs on time and wakes the group; skipped during Off",
+        CronJobFate::Skipped => "is skipped, because it may be due more than once a day",
+        CronJobFate::Operated => "runs on time, because its operator would undo a suspension",
+    };
+    [name.clone(), effect.to_owned()]
+}
+
 fn member_row(member: &SleepingMember) -> [String; 5] {
-    let mut grace_period = format!("{} s", member.grace_seconds);
-    if let Some(seconds) = member.grace_seconds_if_connected {
-        grace_period += &format!("; {seconds} s if connected");
-    }
     let keeps = if member.keeps.is_empty() {
         "nothing".to_owned()
     } else {
@@ -380,7 +394,7 @@ fn member_row(member: &SleepingMember) -> [String; 5] {
     [
         member.step.to_string(),
         member.object.clone(),
-        grace_period,
+        format!("{} s", member.grace_seconds),
         counted(member.replicas, "replica"),
         keeps,
     ]
@@ -395,7 +409,7 @@ fn describe_wakes(group: &GroupPreview) -> String {
         let ports: Vec<String> = ports.iter().map(u16::to_string).collect();
         [service.clone(), ports.join(", ")]
     });
-    table(["WOKEN BY SERVICE", "PORTS"], rows)
+    table(["WOKEN BY SERVICE", "PORTS"], rows) + WAKE_LEGEND
 }
 
 fn is_same(finding: &Finding, obstacle: &SleepObstacle) -> bool {

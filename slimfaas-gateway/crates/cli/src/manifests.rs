@@ -31,7 +31,7 @@ pub(crate) use self::finding::{Finding, Severity};
 pub(crate) use self::functions::ScalerRules;
 use self::gateway::Gateway;
 pub(crate) use self::gateway::gateway_container;
-pub(crate) use self::groups::{GroupPreview, SleepObstacle, SleepingMember};
+pub(crate) use self::groups::{CronJobFate, GroupPreview, SleepObstacle, SleepingMember};
 use self::inventory::Inventory;
 pub(crate) use self::inventory::{DataReference, NamespaceGroups, Origin};
 pub(crate) use self::manifest::only_namespace;

@@ -31,7 +31,7 @@ use slimfaas_model::spec::FunctionSpec;
 
 use self::draft::{AnnotationText, PREFIX, PROBLEMS_MAX, Problems, SpecDraft};
 pub use self::group::{
-    DISPOSABLE, GROUP, INHERITED, NamespaceAnnotations, PAUSED, WORKLOAD_ANNOTATIONS, group_name,
+    GROUP, INHERITED, NamespaceAnnotations, PAUSED, SAFE_TO_STOP, WORKLOAD_ANNOTATIONS, group_name,
     is_function, is_infrastructure, of_workload, opts_out,
 };
 pub use self::lists::{EXCLUDED_CALLERS, caller_name, unmatched_exclusion};

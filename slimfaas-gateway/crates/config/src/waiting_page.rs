@@ -5,8 +5,11 @@ use crate::text::quoted;
 /// Maximum size of a template. Each waiting browser gets a copy at every reload.
 const BYTES_MAX: usize = 16 * 1024;
 
+/// The placeholder for the attributes of the button of an `OnClick` period.
+pub const BUTTON: &str = "{{button}}";
+
 /// The placeholders that the proxy replaces.
-pub const PLACEHOLDERS: [&str; 4] = ["{{state}}", "{{title}}", "{{text}}", "{{progress}}"];
+pub const PLACEHOLDERS: [&str; 5] = ["{{state}}", "{{title}}", "{{text}}", "{{progress}}", BUTTON];
 
 /// The reason why a template is rejected.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]

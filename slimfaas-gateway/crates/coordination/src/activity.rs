@@ -176,10 +176,13 @@ impl ActivityState {
     fn publish_waking_requests(&self, digest: &Digest) {
         let view = self.registry.view();
         for reported in &digest.functions {
-            if let Some(request) = &reported.waking_request
-                && let Some(function) = view.function(&reported.id)
-            {
-                function.live.record_waking_request(request.clone());
+            let Some(function) = view.function(&reported.id) else {
+                continue;
+            };
+            let live = &function.live;
+            live.record_waiting_browser(reported.browser_waited_at);
+            if let Some(request) = &reported.waking_request {
+                live.record_waking_request(request.clone());
             }
         }
     }
@@ -188,6 +191,9 @@ impl ActivityState {
     fn publish(&self, remote: &mut RemoteActivity, changed: &BTreeSet<FunctionId>) {
         let view = self.registry.view();
         for function in changed.iter().filter_map(|id| view.function(id)) {
+            let example = remote.example(&function.id);
+            function.live.examples.report_peers(example);
+
             let sum = remote.sum(&function.id);
             let calls = &function.live.calls;
             let has_new_call = calls.report_peers(PeerCalls {

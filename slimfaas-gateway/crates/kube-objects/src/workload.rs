@@ -23,10 +23,11 @@ use slimfaas_model::failure::StartFailure;
 use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::plan::{PodTraits, WorkloadLifecycle};
 use slimfaas_model::resources::Resources;
+use slimfaas_model::scaling::workload::Rollout;
 
 use self::operator::OperatorResource;
-use self::record::{KnownTemplate, ObjectRecord};
-use self::rollout::{RolloutStatus, TemplateHash};
+use self::record::{ObjectRecord, TemplateRecord};
+use self::rollout::TemplateHash;
 use self::uninstall::UninstallMarker;
 use self::writers::Declarations;
 use crate::bounds;
@@ -59,14 +60,14 @@ pub struct Workload {
     pub replicas_ready: u32,
     /// Identifies the current pod template.
     pub template: TemplateHash,
-    /// The progress of the latest rollout.
-    pub rollout: RolloutStatus,
+    /// The progress of the latest rollout, as far as the status shows it; see [`rollout`].
+    pub rollout: Option<Rollout>,
     /// The longer of `progressDeadlineSeconds` and the time that the startup probes allow.
     pub startup_limit: Option<Duration>,
     /// The workload's record, which the index adds.
     pub record: Option<ObjectRecord>,
-    /// The last template that this gateway has seen to need no rollout, which the index keeps.
-    pub observed_template: Option<KnownTemplate>,
+    /// The outcomes of rollouts that this gateway has seen, which the index keeps.
+    pub observed_template: TemplateRecord,
     /// The workloads that must not be put to sleep, if this one runs gateways.
     pub uninstall_marker: Option<UninstallMarker>,
     /// The explanation in the workload's status that applies if pods are missing.
@@ -147,10 +148,9 @@ impl Workload {
 
         // The API server's default is one replica.
         let replicas = spec_replicas.map_or(1, unsigned);
-        let observed_template = if replicas == 0 {
-            Some(KnownTemplate::Unstarted(pods.revision))
-        } else {
-            None
+        let observed_template = TemplateRecord {
+            unstarted: (replicas == 0).then_some(pods.revision),
+            ..TemplateRecord::default()
         };
 
         let mut workload = Self {
@@ -182,7 +182,7 @@ impl Workload {
 
             // Defaults of the parts that are specific to a kind.
             failure: None,
-            rollout: RolloutStatus::Unobserved,
+            rollout: None,
             can_surge: false,
             recreates: false,
             first_ordinal: 0,

@@ -76,7 +76,7 @@ use slimfaas_kube_objects::object::{PodOwner, Uid};
 use slimfaas_kube_objects::pod::PodFacts;
 use slimfaas_kube_objects::services::ServiceFacts;
 use slimfaas_kube_objects::workload::Workload;
-use slimfaas_kube_objects::workload::claims::SharedClaim;
+use slimfaas_kube_objects::workload::claims::ClaimFacts;
 use slimfaas_kube_objects::workload::record::NamespaceRecords;
 use slimfaas_kube_objects::workload::uninstall::UninstallMarker;
 use slimfaas_model::access::caller::Caller;
@@ -95,7 +95,7 @@ use slimfaas_registry::{FunctionReport, PolicyQuery, PolicyVerdict};
 use self::addresses::{AddressSources, FunctionAddresses};
 use self::budgets::DisruptionBudgets;
 use self::callers::CallerSources;
-use self::claims::SharedClaims;
+use self::claims::ClaimIndex;
 use self::exclusions::Exclusions;
 use self::failures::FailureHistory;
 use self::gateways::{GatewayFacts, PlanEnvironment, ThisGateway};
@@ -131,7 +131,7 @@ pub(crate) struct Index {
     pub(crate) exclusions: Exclusions,
     meshes: Meshes,
     pub(crate) failures: FailureHistory,
-    pub(crate) claims: SharedClaims,
+    pub(crate) claims: ClaimIndex,
     pub(crate) records: RecordIndex,
     pub(crate) wishes: WishIndex,
     pub(crate) findings: ReconcilerFindings,
@@ -192,7 +192,7 @@ impl Index {
             exclusions: Exclusions::default(),
             meshes: Meshes::default(),
             failures: FailureHistory::default(),
-            claims: SharedClaims::default(),
+            claims: ClaimIndex::default(),
             records: RecordIndex::default(),
             wishes: WishIndex::default(),
             findings: ReconcilerFindings::default(),
@@ -569,7 +569,7 @@ impl Index {
     }
 
     /// Stores a claim, and returns the workloads that write to it.
-    pub(crate) fn put_claim(&mut self, claim: SharedClaim) -> Vec<FunctionId> {
+    pub(crate) fn put_claim(&mut self, claim: ClaimFacts) -> Vec<FunctionId> {
         let affected = self.workloads.writing_to(&claim.id);
         self.claims.insert(claim);
         affected

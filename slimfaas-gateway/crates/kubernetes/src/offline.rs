@@ -16,7 +16,7 @@ use slimfaas_kube_objects::network_policy::PolicyFacts;
 use slimfaas_kube_objects::object::{PodOwner, Uid};
 use slimfaas_kube_objects::services::ServiceFacts;
 use slimfaas_kube_objects::workload::Workload;
-use slimfaas_kube_objects::workload::claims::SharedClaim;
+use slimfaas_kube_objects::workload::claims::ClaimFacts;
 use slimfaas_kube_objects::workload::record::{NamespaceRecords, RECORDS};
 use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::problem::Problem;
@@ -105,7 +105,7 @@ impl OfflineIndex {
                 }
             }
             "PersistentVolumeClaim" => {
-                if let Some(claim) = typed(object).as_ref().and_then(SharedClaim::of) {
+                if let Some(claim) = typed(object).as_ref().and_then(ClaimFacts::of) {
                     self.index.put_claim(claim);
                 }
             }

@@ -7,7 +7,7 @@
 use slimfaas_kube_objects::kinds::{SleepKind, StopMethod};
 use slimfaas_kube_objects::object::Uid;
 use slimfaas_kube_objects::workload::Workload;
-use slimfaas_kube_objects::workload::record::{KnownTemplate, ObjectRecord, SleepRecord};
+use slimfaas_kube_objects::workload::record::{ObjectRecord, SleepRecord, TemplateRecord};
 use slimfaas_kube_objects::workload::writers::{Declarations, OwnedReplicas};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::scaling::operator::FieldValue;
@@ -140,7 +140,7 @@ impl SleepObject {
     pub(crate) fn record_of(
         &self,
         gateway: &str,
-        template: Option<KnownTemplate>,
+        template: Option<TemplateRecord>,
         sleep: SleepRecord,
     ) -> ObjectRecord {
         ObjectRecord {
@@ -149,6 +149,7 @@ impl SleepObject {
             template,
             sleep: Some(sleep),
             former: self.value.clone(),
+            stop_undone: self.record.as_ref().is_some_and(|old| old.stop_undone),
         }
     }
 
@@ -251,7 +252,11 @@ pub(crate) fn record_for_sleep(
         sleep.to = first.to.max(replicas);
         sleep.since = first.since;
     }
-    object.record_of(gateway, rollout_rules::known_template(workload), sleep)
+    object.record_of(
+        gateway,
+        Some(rollout_rules::known_templates(workload)),
+        sleep,
+    )
 }
 
 /// Decides how the record of a function or a member has to change.
@@ -273,6 +278,7 @@ pub(crate) fn decide_update(
         template: None,
         sleep: None,
         former: None,
+        stop_undone: false,
     });
 
     if let Some(sleep) = current_sleep(workload, spec) {
@@ -286,7 +292,7 @@ pub(crate) fn decide_update(
             record.former = None;
         }
     }
-    record.template = rollout_rules::known_template(workload);
+    record.template = Some(rollout_rules::known_templates(workload));
 
     if workload.record.as_ref() == Some(&record) {
         return None;
@@ -296,6 +302,8 @@ pub(crate) fn decide_update(
 
 #[cfg(test)]
 mod tests {
+    use slimfaas_model::scaling::workload::Rollout;
+
     use super::OwnedReplicas::{ByManifest, ByUpdate};
     use super::*;
     use crate::rollout_rules::tests::deployment;
@@ -324,7 +332,7 @@ mod tests {
     /// Returns the present state of a Deployment that went to sleep with three replicas of `v1`.
     fn after_sleep(image: &str, replicas: u32) -> Workload {
         let mut ready = deployment("v1", 3);
-        ready.observed_template = Some(KnownTemplate::Ready(ready.template));
+        ready.observed_template = TemplateRecord::of_ready(ready.template);
         with_record(image, replicas, stop(&ready, 0))
     }
 
@@ -407,14 +415,34 @@ mod tests {
         assert_eq!(update(&asleep, &member(), Echo::RuledOut), None);
 
         let mut woken = after_sleep("v2", 3);
-        let ready = Some(KnownTemplate::Ready(woken.template));
+        let ready = Some(TemplateRecord::of_ready(woken.template));
         let record = update(&woken, &member(), Echo::RuledOut).unwrap();
         assert_eq!(record.sleep, None);
         assert_ne!(record.template, ready);
 
-        woken.observed_template = ready;
+        woken.observed_template = TemplateRecord::of_ready(woken.template);
         let record = update(&woken, &member(), Echo::RuledOut).unwrap();
         assert_eq!(record.template, ready);
+    }
+
+    #[test]
+    fn a_new_gateway_reads_a_failed_rollout_from_the_record() {
+        let mut broken = deployment("v1", 1);
+        broken.observed_template.failed = Some(broken.template);
+        let written = update(&broken, &member(), Echo::RuledOut).unwrap();
+        let text = serde_json::to_string(&written).unwrap();
+        let record = ObjectRecord::parse("deployment.web", &text).unwrap();
+
+        let mut found = with_record("v1", 1, record.clone());
+        assert_eq!(rollout_rules::rollout(&found), Rollout::Failed);
+        assert_eq!(update(&found, &member(), Echo::RuledOut), None);
+
+        let repaired = with_record("v2", 1, record);
+        assert_eq!(rollout_rules::rollout(&repaired), Rollout::Unfinished);
+
+        found.observed_template = TemplateRecord::of_ready(found.template);
+        let recovered = update(&found, &member(), Echo::RuledOut).unwrap();
+        assert_eq!(recovered.template, Some(found.observed_template));
     }
 
     #[test]

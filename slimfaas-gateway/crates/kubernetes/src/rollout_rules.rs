@@ -4,75 +4,96 @@
 //! that has never been ready must run, and must not be put to sleep.
 
 use slimfaas_kube_objects::workload::Workload;
-use slimfaas_kube_objects::workload::record::KnownTemplate;
-use slimfaas_kube_objects::workload::rollout::{RolloutStatus, TemplateHash};
+use slimfaas_kube_objects::workload::record::TemplateRecord;
+use slimfaas_kube_objects::workload::rollout::TemplateHash;
 use slimfaas_model::function::WorkloadKind;
 use slimfaas_model::scaling::workload::Rollout;
 
-/// Returns the last template that needs no rollout. The gateway's own observation stands in for a
-/// record that is behind, or that RBAC denies.
-pub(crate) fn known_template(workload: &Workload) -> Option<KnownTemplate> {
-    if workload.observed_template == Some(KnownTemplate::Ready(workload.template)) {
-        return workload.observed_template;
-    }
+/// Returns the outcomes that still apply. The gateway's own observation stands in for a record
+/// that is behind, or that RBAC denies.
+pub(crate) fn known_templates(workload: &Workload) -> TemplateRecord {
+    let present = Some(workload.template);
+    let observed = workload.observed_template;
+    let recorded = workload
+        .record
+        .as_ref()
+        .filter(|record| *record.uid == **workload.recorded_uid())
+        .and_then(|record| record.template)
+        .unwrap_or_default();
 
-    match &workload.record {
-        Some(record) if *record.uid == **workload.recorded_uid() => {
-            record.template.or(workload.observed_template)
+    let mut known = match recorded.ready.or(observed.ready) {
+        _ if observed.ready == present => TemplateRecord::of_ready(workload.template),
+        Some(ready) => TemplateRecord::of_ready(ready),
+        None => TemplateRecord {
+            unstarted: recorded.unstarted.or(observed.unstarted),
+            ..TemplateRecord::default()
+        },
+    };
+
+    // Even a rollback can fail: a StatefulSet does not replace a pod that never became ready.
+    let has_succeeded = known.ready == present && !has_old_pods(workload);
+    for source in [recorded, observed] {
+        if source.failed == present && !has_succeeded {
+            known.failed = present;
+            known.no_fallback |= source.no_fallback;
         }
-        _ => workload.observed_template,
     }
+    known
 }
 
 /// Returns whether all pods of the present template have been ready at some time.
 pub(crate) fn has_been_ready(workload: &Workload) -> bool {
-    known_template(workload) == Some(KnownTemplate::Ready(workload.template))
+    known_templates(workload).ready == Some(workload.template)
+}
+
+/// Returns whether the controller has yet to replace pods of an earlier template.
+pub(crate) fn has_old_pods(workload: &Workload) -> bool {
+    workload.rollout.is_some_and(Rollout::is_open)
 }
 
 /// Returns whether there are pods, and all are ready and up to date.
 pub(crate) fn is_rolled_out(workload: &Workload) -> bool {
-    workload.rollout == RolloutStatus::Updated
+    workload.rollout == Some(Rollout::Complete)
         && workload.replicas_requested > 0
         && workload.replicas_ready >= workload.replicas_requested
 }
 
-/// Returns the state of the rollout as far as the workload itself shows it.
+/// Returns the state of the rollout, from the workload's status and its record.
 pub(crate) fn rollout(workload: &Workload) -> Rollout {
-    if is_rolled_out(workload) {
-        return Rollout::Complete;
-    }
-
+    let known = known_templates(workload);
     let is_running = workload.replicas_requested > 0;
-    match workload.rollout {
-        RolloutStatus::Held => Rollout::Complete,
-        RolloutStatus::Overdue if is_running => Rollout::Failed,
-        RolloutStatus::Replacing if is_running => Rollout::Unfinished,
-        _ if is_new_release(workload) => Rollout::Unfinished,
-        _ => Rollout::Complete,
-    }
-}
-
-fn is_new_release(workload: &Workload) -> bool {
-    let is_running = workload.replicas_requested > 0;
-    match known_template(workload) {
-        Some(KnownTemplate::Ready(known)) => known != workload.template,
-        Some(KnownTemplate::Unstarted(known)) => {
-            let is_started_by_owner = is_running && workload.replicas_manager.is_some();
-            known != workload.template || is_started_by_owner
-        }
+    let is_released = match known.ready.or(known.unstarted) {
+        Some(template) if template != workload.template => true,
+        // The first start is a release only if the owner asks for it.
+        Some(_) => is_running && workload.replicas_manager.is_some(),
         None => is_running,
+    };
+
+    match workload.rollout {
+        Some(Rollout::Dormant) if !has_been_ready(workload) => Rollout::Dormant,
+        _ if is_running && known.failed.is_some() => Rollout::Failed,
+        Some(status) if is_running && status.is_open() => status,
+        _ if is_rolled_out(workload) || has_been_ready(workload) => Rollout::Complete,
+        _ if is_released => Rollout::Unfinished,
+        _ => Rollout::Dormant,
     }
 }
 
 /// Returns the template whose pods would still run if the present one had been released while the
 /// workload was awake.
 pub(crate) fn former_version(workload: &Workload) -> Option<TemplateHash> {
-    let keeps_old_pods = workload.kind == WorkloadKind::Deployment && workload.can_surge;
-
-    match known_template(workload)? {
-        KnownTemplate::Ready(known) if keeps_old_pods && known != workload.template => Some(known),
-        KnownTemplate::Ready(_) | KnownTemplate::Unstarted(_) => None,
+    if workload.kind != WorkloadKind::Deployment || !workload.can_surge {
+        return None;
     }
+    let ready = known_templates(workload).ready;
+    ready.filter(|ready| *ready != workload.template)
+}
+
+/// Returns whether pods of the last working template run during a rollout, or are going to.
+pub(crate) fn has_fallback(workload: &Workload, excludes_overlap: bool) -> bool {
+    let is_replacing = workload.rollout == Some(Rollout::Unfinished);
+    let may_start = !excludes_overlap && !known_templates(workload).no_fallback;
+    former_version(workload).is_some() && (is_replacing || may_start)
 }
 
 #[cfg(test)]
@@ -95,9 +116,16 @@ pub(crate) mod tests {
         Workload::of_deployment(decoded(&object)).unwrap()
     }
 
-    fn after(known: fn(TemplateHash) -> KnownTemplate, image: &str, replicas: u32) -> Workload {
+    fn unstarted(template: TemplateHash) -> TemplateRecord {
+        TemplateRecord {
+            unstarted: Some(template),
+            ..TemplateRecord::default()
+        }
+    }
+
+    fn after(known: fn(TemplateHash) -> TemplateRecord, image: &str, replicas: u32) -> Workload {
         Workload {
-            observed_template: Some(known(deployment("v1", 0).template)),
+            observed_template: known(deployment("v1", 0).template),
             ..deployment(image, replicas)
         }
     }
@@ -111,7 +139,7 @@ pub(crate) mod tests {
             ("v2", 3, 2, Rollout::Unfinished),
             ("v2", 3, 3, Rollout::Complete),
         ] {
-            let mut workload = after(KnownTemplate::Ready, image, requested);
+            let mut workload = after(TemplateRecord::of_ready, image, requested);
             workload.replicas_ready = ready;
 
             let found = rollout(&workload);
@@ -123,8 +151,8 @@ pub(crate) mod tests {
     fn the_first_release_with_replicas_is_a_rollout() {
         assert_eq!(rollout(&deployment("v1", 1)), Rollout::Unfinished);
 
-        let mut started = after(KnownTemplate::Unstarted, "v1", 1);
-        assert_eq!(rollout(&started), Rollout::Complete, "a wake is no release");
+        let mut started = after(unstarted, "v1", 1);
+        assert_eq!(rollout(&started), Rollout::Dormant, "a wake is no release");
 
         started.replicas_manager = Some("helm".into());
         assert_eq!(rollout(&started), Rollout::Unfinished);
@@ -132,22 +160,33 @@ pub(crate) mod tests {
 
     #[test]
     fn a_function_that_never_ran_starts_for_its_second_template() {
-        let changed = after(KnownTemplate::Unstarted, "v2", 0);
+        let changed = after(unstarted, "v2", 0);
 
-        assert_eq!(rollout(&deployment("v1", 0)), Rollout::Complete);
+        assert_eq!(rollout(&deployment("v1", 0)), Rollout::Dormant);
         assert_eq!(rollout(&changed), Rollout::Unfinished);
     }
 
     #[test]
+    fn a_stuck_rollback_has_failed_until_the_old_pods_are_gone() {
+        let mut workload = after(TemplateRecord::of_ready, "v1", 1);
+        workload.observed_template.failed = Some(workload.template);
+        workload.rollout = Some(Rollout::Unfinished);
+        assert_eq!(rollout(&workload), Rollout::Failed);
+
+        workload.rollout = Some(Rollout::Complete);
+        assert_eq!(rollout(&workload), Rollout::Complete);
+    }
+
+    #[test]
     fn only_a_version_that_a_rollout_would_keep_can_stand_in() {
-        let mut released = after(KnownTemplate::Ready, "v2", 1);
+        let mut released = after(TemplateRecord::of_ready, "v2", 1);
         let former = deployment("v1", 0).template;
         assert_eq!(former_version(&released), Some(former));
 
         released.can_surge = false;
         assert_eq!(former_version(&released), None);
 
-        let never_ready = after(KnownTemplate::Unstarted, "v2", 1);
+        let never_ready = after(unstarted, "v2", 1);
         assert_eq!(former_version(&never_ready), None);
     }
 }

@@ -509,7 +509,7 @@ impl SwitchWorker {
             routes,
             addresses,
             scale_to_zero: plan.sleep.scale_to_zero,
-            hold: function.hold,
+            hold: function.service_hold(Tick::of(now)),
             pods: PodSummary {
                 replicas_requested: function.replicas_requested,
                 existing: function.pods.len(),
@@ -581,7 +581,7 @@ impl SwitchWorker {
                 .index()
                 .replicas(&function.id)
                 .has_service_endpoint(),
-            holds_callers: function.hold == RequestHold::NonMembers,
+            holds_callers: function.service_hold(now) == RequestHold::NonMembers,
             stop: stop_id,
             used_at: since_start(last_use(function, now)),
             reported_at: confirmed_until.map(since_start),

@@ -7,7 +7,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use slimfaas_model::failure::{FailureSeverity, StartFailure};
 use slimfaas_model::function::{FunctionId, WorkloadKind};
-use slimfaas_model::scaling::workload::{TemplateHistory, WorkloadState};
+use slimfaas_model::scaling::workload::{Rollout, WorkloadState};
 use slimfaas_model::spec::FunctionSpec;
 use slimfaas_registry::FunctionReport;
 use slimfaas_registry::pod::{Pod, PodState};
@@ -45,7 +45,7 @@ pub(crate) struct SupervisedFunction {
     /// draining.
     is_removed: bool,
     requested: u32,
-    history: TemplateHistory,
+    rollout: Rollout,
     /// End of the latest hold, in Unix seconds.
     pub(crate) held_until: Option<i64>,
     /// The replicas, oldest first.
@@ -114,7 +114,7 @@ impl LocalFunction {
             entry,
             created,
             is_removed: false,
-            history: TemplateHistory::NeverReady,
+            rollout: Rollout::Dormant,
             held_until: None,
             replicas: Vec::new(),
         };
@@ -159,7 +159,7 @@ impl SupervisedFunction {
         };
 
         if !can_reuse_processes {
-            self.history = TemplateHistory::NeverReady;
+            self.rollout = Rollout::Dormant;
         }
 
         let mut drained = BTreeSet::new();
@@ -193,10 +193,10 @@ impl SupervisedFunction {
 
     /// Remembers that a member is ready, so that its callers wait through later crashes. Outside of
     /// a group, a crash most likely follows an edit, which the developer should learn of at once.
-    pub(crate) fn update_history(&mut self) {
+    pub(crate) fn update_rollout(&mut self) {
         let is_ready = self.replicas.iter().any(|replica| replica.pod.is_ready());
         if is_ready && self.entry.spec.group.is_some() {
-            self.history = TemplateHistory::ReadyBefore;
+            self.rollout = Rollout::Complete;
         }
     }
 
@@ -335,7 +335,7 @@ impl SupervisedFunction {
             replicas_requested: self.requested,
             autoscaler: None,
             workload: WorkloadState {
-                history: self.history,
+                rollout: self.rollout,
                 held_until: self.held_until,
                 ..WorkloadState::default()
             },

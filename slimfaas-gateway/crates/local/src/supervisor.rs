@@ -352,7 +352,7 @@ impl LocalOrchestrator {
 
         self.keep_endpoint(&replica.function, tracked);
         tracked.enter(pod_state, address, message);
-        state.update_history();
+        state.update_rollout();
         self.publish(&replica.function, &state);
     }
 

@@ -3,12 +3,21 @@
 //! Agents and gateways may run different versions, so both messages are JSON and unknown fields are
 //! ignored.
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 
+use crate::example::UseExample;
 use crate::scaling::freeze::PodReport;
 
 /// Path on a gateway's HTTP port that receives a [`NodeReport`].
 pub const REPORT_PATH: &str = "/agent/report";
+
+/// CPU usage above which a pod is busy. Idle servers use about a hundredth of a CPU or less.
+pub const BUSY_CPUS: f64 = 0.1;
+
+/// Time after the last use for which a busy pod delays a stop. A program may spin for ever.
+pub const WORK_DELAY_MAX: Duration = Duration::from_hours(1);
 
 /// The state of one node, restricted to the namespaces that the receiving gateway has authority
 /// over.
@@ -56,9 +65,13 @@ pub struct PodConnections {
     pub idle_ms: u64,
     /// The callers of [`Self::open`] as `namespace/workload`, or else the latest ones.
     pub callers: Vec<String>,
+    /// The oldest use that is open, or else the latest one.
+    pub example: Option<UseExample>,
     /// Names of the other members of the pod's group that are connected, or were in the last
     /// minute. Their connections are part of no other field but `passive`.
     pub members: Vec<String>,
+    /// The work inside the pod, which is no use: it delays a stop, and wakes nothing.
+    pub work: PodWork,
 }
 
 impl PodConnections {
@@ -71,6 +84,29 @@ impl PodConnections {
             self.version = self.version.max(1);
         }
     }
+}
+
+/// The work inside a pod that a stop would interrupt.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum PodWork {
+    /// The pod or its agent has only just started.
+    #[default]
+    Unmeasured,
+    /// The agent sees no work.
+    Idle,
+    /// The agent sees work of this kind.
+    Busy(WorkKind),
+}
+
+/// The evidence that a pod is busy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum WorkKind {
+    /// The pod uses more than [`BUSY_CPUS`].
+    Cpu,
+    /// A process that descends from `kubectl exec` is running.
+    Process,
 }
 
 /// The state of a pod's guard.

@@ -6,22 +6,24 @@
 //! - how the features of a function combine: [`plan`];
 //! - access control: [`access`], and the reports of the node [`agent`];
 //! - stored work: [`queue`] and [`job`], their [`id`], and their binary encoding in [`codec`];
-//! - replicas: [`scaling`], their [`resources`], the [`service`] in front of them, and the
-//!   requests of a [`monitor`], which let them sleep;
+//! - replicas: [`scaling`], their [`resources`], the [`service`] in front of them, the
+//!   requests of a [`monitor`], which let them sleep, and the settings that [`keep_up`] a workload;
 //! - limits: the [`share`] of a namespace, a function or a client;
 //! - general values: [`net`], [`time`], [`hash`] and [`json`];
-//! - status and metrics: [`failure`], [`problem`], [`stats`], [`status`].
+//! - status and metrics: [`failure`], [`problem`], [`stats`], [`status`], and an [`example`] of use.
 #![deny(missing_docs, clippy::missing_errors_doc)]
 
 pub mod access;
 pub mod agent;
 pub mod codec;
+pub mod example;
 pub mod failure;
 pub mod function;
 pub mod hash;
 pub mod id;
 pub mod job;
 pub mod json;
+pub mod keep_up;
 pub mod monitor;
 pub mod net;
 pub mod plan;

@@ -11,14 +11,23 @@ pub const SCRAPE_HEADER: &str = "x-prometheus-scrape-timeout-seconds";
 pub struct MonitorRules {
     /// Prefixes of paths.
     pub paths: Vec<PathPrefix>,
-    /// Parts of `User-Agent`, none of them empty.
-    pub user_agents: Vec<String>,
+    /// The entries `UserAgent:` and `Monitor:`.
+    pub user_agents: Vec<UserAgentRule>,
+}
+
+/// An entry that selects requests by their `User-Agent`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct UserAgentRule {
+    /// A part of the header, in any case; never empty.
+    pub part: String,
+    /// The only path that the entry covers; `None`: all paths.
+    pub path: Option<String>,
 }
 
 /// The kind of entry that a request has matched.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MonitorMatch {
-    /// An entry `Path:`.
+    /// An entry that names the path: `Path:` or `Monitor:`.
     Path,
     /// An entry `UserAgent:`.
     UserAgent,
@@ -29,7 +38,7 @@ impl MonitorRules {
     /// functions have no entry.
     pub fn find<'a>(
         &self,
-        path: impl FnOnce() -> RequestPath<'a>,
+        path: impl Fn() -> RequestPath<'a>,
         user_agent: impl FnOnce() -> Option<&'a [u8]>,
     ) -> Option<MonitorMatch> {
         if !self.paths.is_empty() {
@@ -43,13 +52,52 @@ impl MonitorRules {
             return None;
         }
         let agent = user_agent()?;
-        let mut parts = self.user_agents.iter();
-        let is_listed = parts.any(|part| contains_ignoring_case(agent, part.as_bytes()));
-        is_listed.then_some(MonitorMatch::UserAgent)
+        let mut found = None;
+        for rule in &self.user_agents {
+            if !contains_ignoring_case(agent, rule.part.as_bytes()) {
+                continue;
+            }
+            match &rule.path {
+                Some(listed) if path().as_str() == listed => return Some(MonitorMatch::Path),
+                Some(_other) => {}
+                None => found = Some(MonitorMatch::UserAgent),
+            }
+        }
+        found
     }
 }
 
 fn contains_ignoring_case(text: &[u8], part: &[u8]) -> bool {
     text.windows(part.len())
         .any(|window| window.eq_ignore_ascii_case(part))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_monitor_entry_needs_its_exact_path_and_its_user_agent() {
+        let entries = [("kuma", Some("/")), ("robot", None), ("robot", Some("/"))];
+        let user_agents = entries.map(|(part, path)| UserAgentRule {
+            part: part.to_owned(),
+            path: path.map(str::to_owned),
+        });
+        let rules = MonitorRules {
+            paths: Vec::new(),
+            user_agents: user_agents.into(),
+        };
+
+        for (path, agent, expected) in [
+            ("/", "Uptime-Kuma/2", Some(MonitorMatch::Path)),
+            ("/", "Mozilla/5.0", None),
+            ("/auth", "Uptime-Kuma/2", None),
+            ("/auth/..", "Uptime-Kuma/2", None),
+            ("/", "UptimeRobot", Some(MonitorMatch::Path)),
+            ("/auth", "UptimeRobot", Some(MonitorMatch::UserAgent)),
+        ] {
+            let found = rules.find(|| RequestPath::new(path), || Some(agent.as_bytes()));
+            assert_eq!(found, expected, "{path} {agent}");
+        }
+    }
 }

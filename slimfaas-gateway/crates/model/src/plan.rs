@@ -17,12 +17,12 @@ mod sleep;
 mod traffic;
 
 pub use self::conflict::{
-    Conflict, DataLoss, FreezeConflict, Ineligible, Mesh, MeshEffect, PolicyConflict,
-    PortAmbiguity, ReleaseConflict,
+    CLAIM_RISK_ADVICE, Conflict, DataLoss, FreezeConflict, Ineligible, Mesh, MeshEffect,
+    PolicyConflict, PortAmbiguity, ReleaseConflict,
 };
 pub use self::input::{
-    AgentSupport, BoundService, ContainerPort, GatewayTraits, PlanInput, PodData, PodPorts,
-    PodTraits, ResizeTraits, ServiceBinding, ServicePort, ServiceSupport, ServiceTraits,
+    AgentSupport, BoundService, ClaimRisk, ContainerPort, GatewayTraits, PlanInput, PodData,
+    PodPorts, PodTraits, ResizeTraits, ServiceBinding, ServicePort, ServiceSupport, ServiceTraits,
     TargetPort, WorkloadLifecycle, WorkloadTraits,
 };
 pub use self::load::LoadSignal;

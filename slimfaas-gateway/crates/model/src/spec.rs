@@ -29,8 +29,8 @@ pub struct FunctionSpec {
     pub group: Option<Arc<str>>,
     /// An operator's override of all scaling.
     pub pause: Option<Pause>,
-    /// The owner accepts that stopping a pod loses its data.
-    pub is_disposable: bool,
+    /// The owner accepts every risk of stopping all pods, such as a loss of data.
+    pub is_safe_to_stop: bool,
     /// Time that a pod gets to finish its work before sleep. `None`: the default of its role.
     pub drain_time: Option<Duration>,
     /// The gateway's probes ignore `initialDelaySeconds` while the workload has no ready pod.
@@ -379,7 +379,7 @@ impl Default for FunctionSpec {
             idle_timeout: Duration::from_secs(300),
             sets_idle_timeout: false,
             group: None,
-            is_disposable: false,
+            is_safe_to_stop: false,
             drain_time: None,
             skips_initial_delay: false,
             freeze_for: None,
@@ -478,9 +478,12 @@ pub struct CallPolicy {
 }
 
 impl CallPolicy {
+    /// The default of [`Self::http_timeout`].
+    pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(120);
+
     pub(crate) fn sync_default() -> Self {
         Self {
-            http_timeout: Duration::from_secs(120),
+            http_timeout: Self::DEFAULT_TIMEOUT,
             retry_delays: Vec::new(),
             retry_statuses: Vec::new(),
         }
@@ -489,7 +492,7 @@ impl CallPolicy {
     /// Returns the default policy for queued requests and events.
     pub fn queued_default() -> Self {
         Self {
-            http_timeout: Duration::from_secs(120),
+            http_timeout: Self::DEFAULT_TIMEOUT,
             retry_delays: [2, 4, 8].map(Duration::from_secs).to_vec(),
             retry_statuses: vec![429, 500, 502, 503, 504],
         }

@@ -6,6 +6,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use strum::{Display, IntoStaticStr};
 
+use crate::example::printable;
+
 /// The state of a function, as the dashboard and the CLI show it.
 #[derive(
     Clone,
@@ -87,11 +89,9 @@ pub struct WakingRequest {
 impl WakingRequest {
     /// Keeps the printable ASCII characters of a description, up to 255 of them.
     pub fn new(at: u64, text: &str) -> Self {
-        let printable = text.chars().filter(|char| matches!(char, ' '..='~'));
-        let text: String = printable.take(u8::MAX.into()).collect();
         Self {
             at,
-            text: text.into(),
+            text: printable(text, u8::MAX.into()).into(),
         }
     }
 

@@ -22,8 +22,8 @@ use bytes::{Buf as _, BytesMut};
 use http::{Response, Version};
 use hyper::rt::Write as _;
 use slimfaas_config::Limits;
+use slimfaas_model::example::describe_request;
 use slimfaas_model::spec::UpstreamProtocol;
-use slimfaas_platform::clock::Tick;
 use slimfaas_registry::view::{Function, View};
 use slimfaas_telemetry::propagation::superseded_by;
 
@@ -311,7 +311,11 @@ async fn serve_sync_call(
             request.header("user-agent"),
         )
     });
-    outcome.record_activity(function);
+    let received_at = outcome.record_activity(function);
+    if function.live.examples.is_due(received_at) {
+        let path = offer.request.call().path.as_str();
+        outcome.sample(&describe_request(offer.request.method.as_str(), path));
+    }
 
     let client_address = || connection.client_behind(|| offer.request.forwarded_for());
     let pending_events = || handlers.events.backlog(&function.id);
@@ -327,7 +331,6 @@ async fn serve_sync_call(
 
     let authorized = authorized.sent_by(sender_of(connection, &offer.request));
     let core = &connection.core;
-    let received_at = Tick::of(outcome.started);
     let trace = &mut outcome.trace;
     offer.unread_body = unread_body(connection, client, BodyLimits::of(&core.gateway.limits));
     let result = tokio::select! {

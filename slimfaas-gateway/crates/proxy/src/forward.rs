@@ -3,6 +3,7 @@
 //! - [`sync_call`] serves a synchronous call, with the steps of [`web`] and [`retry`];
 //! - [`tcp`] relays a connection that is not HTTP;
 //! - [`dispatch`] tries endpoints for both and for the fast path, after [`wake`];
+//! - [`repeat`] bridges the time in which a woken proxy has not noticed its backend;
 //! - [`held_caller`] ends the waits that would prevent a start;
 //! - [`waking_request`] records the cause of a wake for the history;
 //! - [`exchange`] sends a queued request or an event, whose response no client reads.
@@ -10,6 +11,7 @@
 pub(crate) mod dispatch;
 pub(crate) mod exchange;
 mod held_caller;
+mod repeat;
 mod retry;
 pub(crate) mod sync_call;
 pub(crate) mod tcp;

@@ -12,6 +12,7 @@ use slimfaas_model::access::callback::CallbackUrl;
 use slimfaas_model::access::caller::Caller;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::net::client::Payer;
+use slimfaas_registry::view::Function;
 use slimfaas_telemetry::trace::TraceContext;
 
 use crate::authorize::call::RequestSender;
@@ -38,6 +39,13 @@ pub trait GatewayApi: Send + Sync + 'static {
         &'a self,
         request: ApiRequest<'a>,
     ) -> LocalBoxFuture<'a, Result<Response<Body>, ApiFailure>>;
+
+    /// Sets the hold for an authorized caller that has pressed the button of the waiting page. Fails
+    /// if the function stays off.
+    fn hold_for_visitor<'a>(
+        &'a self,
+        function: &'a Function,
+    ) -> LocalBoxFuture<'a, Result<(), Rejection>>;
 
     /// Returns whether responses for `path` must never get CORS headers, even for an allowed
     /// origin.

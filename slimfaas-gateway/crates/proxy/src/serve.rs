@@ -119,7 +119,8 @@ pub(crate) async fn serve_request(
     let mut response = match authorized_route {
         Ok(AuthorizedRoute::Call(authorized, call)) => {
             let pending_events = |id: &FunctionId| events.backlog(id);
-            sync_call::serve(authorized, call, head, body, outcome, pending_events).await
+            let hold = async |function: &Function| api.hold_for_visitor(function).await;
+            sync_call::serve(authorized, call, head, body, outcome, pending_events, hold).await
         }
         Ok(AuthorizedRoute::Enqueue(authorized, call)) => {
             let options = AppliedOptions::of_queue(&authorized.function().spec);

@@ -4,12 +4,14 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use slimfaas_model::agent::WorkKind;
 use slimfaas_model::function::FunctionId;
+use slimfaas_model::keep_up::{KeepUp, KeepUpSetting};
 use slimfaas_model::scaling::autoscaler::Autoscaler;
 use slimfaas_model::scaling::freeze::MayFreeze;
 use slimfaas_model::scaling::group::GroupPhase;
 use slimfaas_model::scaling::schedule::{CalendarState, WakeMode};
-use slimfaas_model::spec::{Dependency, Pause};
+use slimfaas_model::spec::Dependency;
 
 /// Wanted replicas of one function.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -35,15 +37,15 @@ pub struct Decision {
     pub idle_timeout: Duration,
     /// Replicas that the demand rule recommends and why, even if an external autoscaler decides.
     pub demand: Option<(u32, DemandSummary)>,
-    /// The schedule's replacement for `ReplicasMin`, if one applied.
-    pub scheduled_min: Option<u32>,
+    /// The settings that keep the function up without calls.
+    pub keep_up: KeepUp,
     /// The mode that a schedule or a hold gives the function and its group.
     pub calendar: CalendarState,
     /// The requests that must wait, even if replicas are ready.
     pub hold: RequestHold,
     /// The state of the function's group, which all its members share.
     pub group: Option<Arc<GroupDecision>>,
-    /// The member has connected to another one since it started, or may have done so unobserved.
+    /// An agent has seen the member connect to another one since it started.
     pub calls_members: bool,
     /// The member's autoscaler has to be paused, so that the member can stop with its group.
     pub pauses_autoscaler: bool,
@@ -62,18 +64,23 @@ impl Decision {
         self.replicas > 0
     }
 
-    /// Returns whether an `Off` period stops the function, so that no call may wait for it.
+    /// Returns whether its schedule stops the function, so that no call may wait for it.
     pub fn is_off(&self) -> bool {
-        if self.calendar.mode != WakeMode::Off {
+        if !self.calendar.mode.is_off() {
             return false;
         }
         let Some(group) = &self.group else {
-            return !self.wants_replicas() || self.reason == Reason::FinishingCalls;
+            return !self.wants_replicas() || self.reason.is_finishing();
         };
         match &group.kept_up_by {
-            Some(member) => member.reason == Reason::FinishingCalls,
+            Some(member) => member.reason.is_finishing(),
             None => matches!(group.phase, GroupPhase::Stopping | GroupPhase::Asleep),
         }
+    }
+
+    /// Returns whether the function is off until a visitor presses the button of its waiting page.
+    pub fn awaits_click(&self) -> bool {
+        self.calendar.mode == WakeMode::OnClick && self.is_off()
     }
 
     /// Returns the replicas that the demand rule recommends; zero if it has not run.
@@ -139,16 +146,14 @@ pub enum Reason {
     ServiceMesh,
     /// The function was called within its inactivity timeout.
     Call,
-    /// A scheduled wake-up occurred within the inactivity timeout.
-    Schedule,
-    /// The schedule keeps the function awake at this time.
-    ScheduledAwake,
+    /// A setting keeps the function up.
+    KeptUp(KeepUpSetting),
     /// The function is not needed, since its schedule ignores calls at this time.
     ScheduledOff,
     /// An `Off` period has begun, and the queued calls that were running have to end first.
     FinishingCalls,
-    /// A person keeps the function awake for a time.
-    Held,
+    /// The function is not in use, but one of its pods is busy.
+    Working(WorkKind),
     /// A function that depends on it has requests, or waits to start.
     DependentWaiting(FunctionId),
     /// A function that depends on it was used within this one's inactivity timeout.
@@ -170,8 +175,6 @@ pub enum Reason {
     Idle,
     /// The function is not needed, since an operator has ended its inactivity timeout.
     SleepRequested,
-    /// The function is not needed, but has a minimum number of replicas.
-    ReplicasMin,
     /// The function is not needed, and is kept frozen for a time.
     Frozen,
     /// The function is needed, but a dependency is not ready.
@@ -189,8 +192,8 @@ pub enum Reason {
     /// An extra replica replaces a frozen pod that is lost or does not get its requests back, or
     /// has done so.
     Replacement,
-    /// An operator has paused scaling.
-    Paused(Pause),
+    /// `SlimFaas/Paused` is `Stopped`.
+    Paused,
     /// The workload is a member that its owner has scaled to zero.
     StoppedByOwner,
     /// A rollout is unfinished, or has ended within the inactivity timeout.
@@ -209,6 +212,8 @@ pub enum Reason {
     StopsAfter(FunctionId),
     /// The group is not in use, and the Job of this name has to end first.
     RunningJob(Arc<str>),
+    /// The Job of this name runs for a CronJob that is due at most once a day.
+    DailyJob(Arc<str>),
 }
 
 impl Reason {
@@ -228,9 +233,17 @@ impl Reason {
         )
     }
 
+    /// Returns whether only the function's own work delays its stop.
+    fn is_finishing(&self) -> bool {
+        matches!(self, Self::FinishingCalls | Self::Working(_))
+    }
+
     /// Returns the stable value of the metric label `reason`.
     pub fn as_str(&self) -> &'static str {
-        self.into()
+        match self {
+            Self::KeptUp(setting) => setting.into(),
+            _ => self.into(),
+        }
     }
 }
 

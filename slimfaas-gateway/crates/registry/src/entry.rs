@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::plan::{FunctionPlan, PlanInput};
@@ -11,7 +12,7 @@ use slimfaas_model::scaling::autoscaler::Autoscaler;
 use slimfaas_model::scaling::workload::WorkloadState;
 use slimfaas_model::service::FunctionServices;
 use slimfaas_model::spec::{FunctionSpec, Pause};
-use slimfaas_platform::clock;
+use slimfaas_platform::clock::{self, Tick};
 
 use crate::cordon::{BusyPods, Cordon, PodCalls, Retirement};
 use crate::decision::RequestHold;
@@ -19,6 +20,9 @@ use crate::hosts::HostCandidate;
 use crate::live::Live;
 use crate::pod::Pod;
 use crate::view::{Endpoint, Function};
+
+/// Time after a wake in which every open waiting page reloads. It does so once a second.
+const RELOAD_TIME: Duration = Duration::from_secs(5);
 
 /// The state of one function, as an orchestrator reports it.
 #[derive(Clone, Debug, PartialEq)]
@@ -73,6 +77,8 @@ pub(crate) struct Entry {
     pub(crate) resources: FunctionResources,
     /// The host names that the function did not get.
     pub(crate) host_problems: Vec<Problem>,
+    /// See [`Function::reloads_until`]. It is `None` while browsers get the waiting page.
+    reloads_until: Option<Tick>,
 }
 
 impl Entry {
@@ -88,6 +94,7 @@ impl Entry {
             services: Arc::default(),
             resources: FunctionResources::default(),
             host_problems: Vec::new(),
+            reloads_until: Some(Tick::NEVER),
         }
     }
 
@@ -103,7 +110,14 @@ impl Entry {
         self.replace_endpoints(&ready_endpoints, retired);
         let uncordoned = self.apply_cordon(&ready_endpoints, retired);
 
-        let function = self.build_function(ready_endpoints, uncordoned);
+        let mut function = self.build_function(ready_endpoints, uncordoned);
+        if function.is_awake() {
+            let end = Tick::of(clock::now()) + RELOAD_TIME;
+            function.reloads_until = *self.reloads_until.get_or_insert(end);
+        } else if function.spec.web.has_waiting_page {
+            self.reloads_until = None;
+        }
+
         let wake_timer = &self.live.wake_timer;
         if function.replicas_requested == 0 {
             wake_timer.record_stop(clock::now());
@@ -141,6 +155,7 @@ impl Entry {
             pods: self.report.pods.clone(),
             is_serving: !endpoints.is_empty() && hold.admits_calls(),
             awaits_scale_down: self.awaits_scale_down(),
+            reloads_until: Tick::NEVER,
             hold,
             workload: self.report.workload.clone(),
             endpoints,

@@ -13,6 +13,7 @@
 //! - [`usage`] and [`decision`]: the input and the output of the scaler;
 //! - [`cordon`]: the pods that get no new requests before a scale-down;
 //! - [`calls`], [`stats`], [`start`] and [`deliveries`]: the counters of the data path;
+//! - [`examples`]: the calls that `slimfaas why` names;
 //! - [`savings`]: the requests that groups have saved over time;
 //! - [`wake_timer`]: the duration of each step of a wake;
 //! - [`agents`]: the reports of node agents;
@@ -27,6 +28,7 @@ pub mod cordon;
 pub mod decision;
 pub mod deliveries;
 mod entry;
+pub mod examples;
 mod hosts;
 pub mod listing;
 pub mod live;

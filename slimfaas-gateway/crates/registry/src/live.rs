@@ -9,7 +9,7 @@
 //! | [`Decision`] | scaler | Service switches, resizer, freezers, status, metrics |
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use slimfaas_model::scaling::trigger::TriggerResult;
@@ -24,6 +24,7 @@ use crate::agents::freezing::Freezing;
 use crate::agents::protection::Protection;
 use crate::calls::CallCounters;
 use crate::decision::Decision;
+use crate::examples::CallExamples;
 use crate::start::StartTrace;
 use crate::stats::FunctionStats;
 use crate::usage::QueueCounts;
@@ -38,6 +39,8 @@ const SAME_WAKE_MS: u64 = 2000;
 pub struct Live {
     /// Calls through the gateways.
     pub calls: CallCounters,
+    /// Samples of those calls.
+    pub examples: Arc<CallExamples>,
     /// Permits under the concurrency limits.
     pub permits: FunctionPermits,
     /// Totals for metrics and the dashboard.
@@ -59,6 +62,7 @@ pub struct Live {
     decision: Mutex<Arc<Decision>>,
     sleep_requested_at: Mutex<Option<Tick>>,
     waking_request: Mutex<Option<WakingRequest>>,
+    browser_waited_at: AtomicU64,
     is_draining: AtomicBool,
     /// Notifies requests that wait for an endpoint, at each change of the function.
     changed: Notify,
@@ -122,6 +126,16 @@ impl Live {
     /// Returns the latest request that has woken the function.
     pub fn waking_request(&self) -> Option<WakingRequest> {
         self.waking_request.lock().clone()
+    }
+
+    /// Records that a browser waits for a page, at this gateway or at a peer.
+    pub fn record_waiting_browser(&self, at: u64) {
+        self.browser_waited_at.fetch_max(at, Ordering::Relaxed);
+    }
+
+    /// Returns when a browser last waited for a page, in Unix milliseconds; zero if none has.
+    pub fn browser_waited_at(&self) -> u64 {
+        self.browser_waited_at.load(Ordering::Relaxed)
     }
 
     /// Returns whether this gateway leads a scale-down that waits for calls to end.

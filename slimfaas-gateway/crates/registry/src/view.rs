@@ -38,6 +38,10 @@ use crate::usage::Usage;
 /// depends on the number of functions.
 const SHARDS: usize = 256;
 
+/// Time after its last request in which a waiting page counts as open, in milliseconds. It allows
+/// for differences between the gateways' clocks.
+const PAGE_OPEN_MS: u64 = 15_000;
+
 /// All functions at one moment. A request reads it once, so every stage sees the same functions.
 pub struct View {
     own_namespace: Arc<str>,
@@ -337,6 +341,8 @@ pub struct Function {
     pub is_serving: bool,
     /// Requests wait only because all pods are cordoned, for a scale-down that keeps some of them.
     pub awaits_scale_down: bool,
+    /// Time until which a request may come from a browser that has waited on the waiting page.
+    pub reloads_until: Tick,
     /// Counters that live as long as the function, across views.
     pub live: Arc<Live>,
 }
@@ -345,6 +351,17 @@ impl Function {
     /// Returns whether the function serves, or does so again after the moment of a scale-down.
     pub fn is_awake(&self) -> bool {
         self.is_serving || self.awaits_scale_down
+    }
+
+    /// Returns the callers that its Services must lead to a gateway. Just after a wake, they
+    /// include the reload of an open waiting page, which a gateway may have to repeat.
+    pub fn service_hold(&self, now: Tick) -> RequestHold {
+        if now < self.reloads_until
+            && clock::unix_millis().abs_diff(self.live.browser_waited_at()) < PAGE_OPEN_MS
+        {
+            return self.hold.max(RequestHold::NonMembers);
+        }
+        self.hold
     }
 
     /// Returns whether the queue may deliver to the function.
@@ -386,13 +403,16 @@ impl Function {
             return false;
         }
 
-        // The replicas of a StatefulSet may need a quorum.
-        let required = if self.kind == WorkloadKind::StatefulSet {
+        self.replicas_routable() >= self.replicas_required()
+    }
+
+    /// Returns the replicas that a member needs to serve. A StatefulSet may need a quorum.
+    fn replicas_required(&self) -> u32 {
+        if self.kind == WorkloadKind::StatefulSet {
             self.replicas_requested / 2 + 1
         } else {
             1
-        };
-        self.replicas_routable() >= required
+        }
     }
 
     /// Returns the step that keeps a member from serving its group, if there is one.
@@ -408,6 +428,9 @@ impl Function {
             Some(step) => step,
             // Local processes report no steps.
             None if has_starting => WakeStep::Program,
+            None if (1..self.replicas_required()).contains(&self.replicas_up()) => {
+                WakeStep::Majority
+            }
             None if has_ready => WakeStep::Routing,
             None => WakeStep::Pod,
         })

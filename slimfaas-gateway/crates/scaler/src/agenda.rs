@@ -23,7 +23,7 @@ use crate::changes::ScalerRole;
 use crate::decide::{self, Decision, Dependents, MotiveKind, Reason, ScaleInput};
 use crate::depends::{self, Blocker, BlockerKind, DependencyGraph, OwnActivity};
 use crate::group::{self, GroupMember, WakeProgress};
-use crate::input::{self, Moment, SleepSettings, TrackedFunction};
+use crate::input::{self, Moment, SleepSettings, TrackedFunction, group_member};
 
 /// Time without use after which a request for sleep takes effect. Node agents report within it.
 const SLEEP_REQUEST_QUIET: Duration = Duration::from_secs(3);
@@ -327,9 +327,10 @@ impl ScaleAgenda {
         self.complete_decision(id, &input, &mut decision, now, orchestrator);
 
         let motive = match decision.reason {
-            Reason::FailedRollout | Reason::UnknownConnections | Reason::FinishingCalls => {
-                Some(MotiveKind::Keep)
-            }
+            Reason::FailedRollout
+            | Reason::UnknownConnections
+            | Reason::FinishingCalls
+            | Reason::Working(_) => Some(MotiveKind::Keep),
             Reason::Idle | Reason::SleepRequested | Reason::ScheduledOff
                 if is_draining(&function) =>
             {
@@ -384,8 +385,7 @@ impl ScaleAgenda {
         orchestrator: &dyn Orchestrator,
     ) -> Option<GroupMember<'a>> {
         let input = self.input(function, now, orchestrator)?;
-        let tracked = self.functions.by_id.get(&function.id)?;
-        Some(tracked.group_member(function, input, members))
+        Some(group_member(function, input, members))
     }
 
     /// Combines a function's own state with that of its dependents and dependencies.
@@ -405,25 +405,25 @@ impl ScaleAgenda {
         input.blocked_by = self.blocker(id, orchestrator);
 
         let tracked = self.functions.by_id.get_mut(id)?;
-        tracked.expire_uses(&mut input, tick);
+        tracked.expire_uses(&mut input, now);
         input.demand = tracked.demand(&usage, input.replicas_when_needed(), tick);
 
-        // A person who wakes a function wakes its dependencies too.
-        if input.schedule.calendar.mode == WakeMode::Off {
-            input.dependents.waiting = self.held_dependent(id);
+        let mode = input.schedule.calendar.mode;
+        if mode.is_off() {
+            input.dependents.waiting = self.overruling_dependent(id, mode);
         }
         Some(input)
     }
 
-    /// Returns a dependent outside of the function's group that a person holds awake.
-    fn held_dependent(&self, id: &FunctionId) -> Option<FunctionId> {
+    /// Returns a dependent outside of the function's group that wakes it despite its `mode`.
+    fn overruling_dependent(&self, id: &FunctionId, mode: WakeMode) -> Option<FunctionId> {
         let dependents = self.graph.dependents(id).into_iter();
-        let held = dependents
+        let dependent = dependents
             .filter_map(|dependent| self.functions.by_id.get(dependent))
             .find(|tracked| {
-                tracked.is_held() && !self.functions.share_group(id, &tracked.function.id)
+                tracked.overrules(mode) && !self.functions.share_group(id, &tracked.function.id)
             })?;
-        Some(held.function.id.clone())
+        Some(dependent.function.id.clone())
     }
 
     /// Keeps what the next decision needs of this one, and adds what follows from the calendar,
@@ -446,8 +446,9 @@ impl ScaleAgenda {
 
         // Even a paused member may have the schedule or the hold of its group.
         decision.calendar = input.schedule.calendar;
+        decision.keep_up = input.keep_up;
         decision.recheck_within(input.schedule.change_in);
-        if decision.reason == Reason::Idle && decision.calendar.mode == WakeMode::Off {
+        if decision.reason == Reason::Idle && decision.calendar.mode.is_off() {
             decision.reason = Reason::ScheduledOff;
         }
 
@@ -660,7 +661,7 @@ impl ScaleAgenda {
         let mut all_wakers = BTreeSet::new();
         for (function, decision) in decisions {
             self.asleep_until_any.remove(&function.id);
-            if !decision.awaits_call || decision.calendar.mode == WakeMode::Off {
+            if !decision.awaits_call || decision.calendar.mode.is_off() {
                 continue;
             }
 
@@ -735,9 +736,7 @@ impl TrackedFunctions {
         let function = Arc::clone(&self.by_id.get(id)?.function);
         let usage = function.usage(Tick::of(now.at));
         let mut input = self.input(&function, &usage, now)?;
-        self.by_id
-            .get(id)?
-            .expire_uses(&mut input, Tick::of(now.at));
+        self.by_id.get(id)?.expire_uses(&mut input, now);
         Some(decide::own_activity(&input))
     }
 

@@ -11,21 +11,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use slimfaas_model::scaling::workload::GitOpsTool;
+use slimfaas_model::plan::ScaleToZero;
+use slimfaas_model::scaling::workload::{GitOpsTool, Rollout};
 use slimfaas_platform::clock::Tick;
 use slimfaas_registry::pod::PodState;
 use slimfaas_registry::view::Function;
 
 use crate::decide::{Decision, GracePeriod, Reason, ReplicaConflict};
 use crate::depends::BlockerKind;
-
-/// Wait for readiness, unless the workload allows more: the default progress deadline of a
-/// Deployment. A shorter startup probe does not count the time to add a node and pull the image.
-const STARTUP_LIMIT_MIN: Duration = Duration::from_secs(600);
-
-/// Cap on a workload's startup limit. `progressDeadlineSeconds` is turned off by its largest value,
-/// which would keep a pod that never becomes ready for ever.
-const STARTUP_LIMIT_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// Maximum wait of a wake for dependencies, or for the old pods.
 const WAKE_WAIT_MAX: Duration = Duration::from_secs(600);
@@ -126,9 +119,8 @@ impl Start {
     }
 
     fn begin(function: &Function, replicas: u32, now: Tick) -> Self {
-        let limit = function.workload.startup_limit.unwrap_or_default();
         Self {
-            ends: now + limit.clamp(STARTUP_LIMIT_MIN, STARTUP_LIMIT_MAX),
+            ends: now + function.workload.progress_deadline(),
             replicas,
         }
     }
@@ -155,7 +147,14 @@ impl ReplicaChanges {
             changes.start = Some(Start::by_gateway(function, now));
 
             // The gateway that began this start may have failed before it started the whole group.
-            if function.replicas_routable() == 0 && !has_failed_pod(function) {
+            // A member that never sleeps is no sign of a wake: it may be unready because others do.
+            let never_sleeps = function.spec.replicas_min > 0
+                || function.workload.rollout == Rollout::Failed
+                || matches!(
+                    function.plan.sleep.scale_to_zero,
+                    ScaleToZero::Harmful | ScaleToZero::Never
+                );
+            if function.replicas_routable() == 0 && !has_failed_pod(function) && !never_sleeps {
                 changes.started_at = Some(now);
             }
         }

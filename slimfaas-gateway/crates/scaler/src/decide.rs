@@ -6,17 +6,19 @@
 //! are only ever added once what the function depends on is ready. Replicas in their grace period
 //! (see `changes`) are not removed.
 //!
-//! A hold, and an `Awake` period of the schedule, count as use. In an `Off` period, calls do not.
+//! [`KeepUp`] has the minimum, and the settings that count as use. In an `Off` period, calls do not.
 //!
-//! A reason not to stop, such as a failed rollout or a silent node agent, keeps the present
+//! A reason not to stop, such as a busy pod or a silent node agent, keeps the present
 //! replicas and never starts one.
 
 use std::time::Duration;
 
+use slimfaas_model::agent::{WORK_DELAY_MAX, WorkKind};
 use slimfaas_model::function::FunctionId;
+use slimfaas_model::keep_up::{KeepUp, KeepUpSetting};
 use slimfaas_model::scaling::autoscaler::Autoscaler;
 use slimfaas_model::scaling::freeze::{FrozenPods, MayFreeze, REPORT_GRACE};
-use slimfaas_model::scaling::schedule::{CalendarState, ScheduleOverrides, WakeMode};
+use slimfaas_model::scaling::schedule::{CalendarState, ScheduleOverrides};
 use slimfaas_model::scaling::workload::{Rollout, WorkloadState};
 use slimfaas_model::spec::{FunctionSpec, Pause};
 pub use slimfaas_registry::decision::{Decision, Reason, ReplicaConflict};
@@ -34,6 +36,9 @@ const FROZEN_RECHECK: Duration = Duration::from_secs(60);
 
 /// Interval at which a reason not to stop is checked, since no event reports the end of some.
 pub(crate) const KEEP_RECHECK: Duration = Duration::from_secs(5);
+
+/// Time that node agents get to find a new gateway, and to report busy pods to it.
+const FIRST_REPORT_WAIT: Duration = Duration::from_secs(15);
 
 /// One function at one moment. Ages are times from an event to this moment, at most a millisecond
 /// too short.
@@ -53,6 +58,11 @@ pub(crate) struct ScaleInput<'a> {
     pub has_direct_connections: bool,
     /// Such connections may be open: a node agent has stopped reporting.
     pub has_unknown_connections: bool,
+    /// The work that a node agent sees in one of the function's pods.
+    pub work: Option<WorkKind>,
+    /// The part of [`WORK_DELAY_MAX`] that has passed. Unlike the other ages, it is not changed by a
+    /// request for sleep.
+    pub work_delay: Duration,
     pub stay_up: Option<StayUp>,
     /// The function is a member whose connections a service mesh carries.
     pub keeps_group_up: bool,
@@ -73,6 +83,7 @@ pub(crate) struct ScaleInput<'a> {
     /// A function that was never called counts as called when it was first seen.
     pub awake_when_never_called: bool,
     pub schedule: ScheduleAges,
+    pub keep_up: KeepUp,
     /// Activity of the functions that depend on this one.
     pub dependents: Dependents,
     /// A dependency that is not ready.
@@ -171,7 +182,6 @@ pub(crate) struct GracePeriod {
 /// The [`crate::schedule::ScheduleOutcome`], as durations from or to this moment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ScheduleAges {
-    pub since_wake: Option<Duration>,
     pub overrides: ScheduleOverrides,
     /// The mode of the function or of its group, including a hold.
     pub calendar: CalendarState,
@@ -279,7 +289,6 @@ pub(crate) fn decide(input: &ScaleInput<'_>) -> Decision {
         has_surge,
         idle_timeout: input.idle_timeout(),
         demand: demand_recommendation(input, need.as_ref()),
-        scheduled_min: input.schedule.overrides.replicas_min,
         ..Decision::default()
     };
     let decision = postpone_if_blocked(input, decision);
@@ -293,16 +302,16 @@ fn target_by_owner(input: &ScaleInput<'_>) -> Option<Target> {
         return Some(Target::indefinite(requested, Reason::StoppedByOwner));
     }
 
-    let pause = input.spec.pause?;
     let is_asleep = requested == 0 || input.workload.sleep.is_some();
-    let replicas = match pause {
-        Pause::Up if is_asleep => requested.max(input.floor()),
-        Pause::Up => requested,
+    let kept_up = Reason::KeptUp(KeepUpSetting::Pause);
+    let (replicas, reason) = match input.spec.pause? {
+        Pause::Up if is_asleep => (requested.max(input.floor()), kept_up),
+        Pause::Up => (requested, kept_up),
         // A pause is no consent to a loss of data.
-        Pause::Stopped if input.stay_up == Some(StayUp::Harmful) => requested,
-        Pause::Stopped => 0,
+        Pause::Stopped if input.stay_up == Some(StayUp::Harmful) => (requested, Reason::Paused),
+        Pause::Stopped => (0, Reason::Paused),
     };
-    Some(Target::indefinite(replicas, Reason::Paused(pause)))
+    Some(Target::indefinite(replicas, reason))
 }
 
 /// Keeps the present replicas of a function that must not sleep.
@@ -661,11 +670,7 @@ impl ScaleInput<'_> {
     }
 
     fn replicas_min(&self) -> u32 {
-        self.schedule
-            .overrides
-            .replicas_min
-            .unwrap_or(self.spec.replicas_min)
-            .min(self.replicas_max())
+        self.keep_up.replicas.min(self.replicas_max())
     }
 
     /// An operator's resource is either running or stopped, whatever its annotations ask for.
@@ -683,6 +688,7 @@ impl ScaleInput<'_> {
             && self.stay_up.is_none()
             && self.replicas_min() == 0
             && self.workload.running_job.is_none()
+            && self.protected_work().is_none()
             && self.workload.rollout != Rollout::Failed
     }
 
@@ -748,7 +754,7 @@ impl ScaleInput<'_> {
             self.since_any_call.as_mut(),
             self.since_rollout.as_mut(),
             self.since_start.as_mut(),
-            self.schedule.since_wake.as_mut(),
+            self.keep_up.since_wake_up.as_mut(),
             self.dependents.called.as_mut().map(|(age, _)| age),
             Some(&mut self.since_seen),
         ];
@@ -760,7 +766,7 @@ impl ScaleInput<'_> {
     }
 
     /// Drops all use by programs, for an `Off` period that began `ago`. A release, or a scale-up by
-    /// hand, during that period still counts.
+    /// hand, during that period still counts, and so does a daily Job during `OnClick`.
     pub(crate) fn ignore_use(&mut self, ago: Duration) {
         self.waiting = 0;
         self.in_flight = 0;
@@ -768,7 +774,6 @@ impl ScaleInput<'_> {
         self.has_unknown_connections = false;
         self.since_call = None;
         self.since_any_call = None;
-        self.schedule.since_wake = None;
         self.dependents = Dependents::default();
         self.triggers = None;
         self.awake_when_never_called = false;
@@ -836,9 +841,10 @@ impl ScaleInput<'_> {
             _ => None,
         };
 
+        let wake_up = Reason::KeptUp(KeepUpSetting::WakeUp);
         let uses = [
             (self.since_call, Reason::Call),
-            (self.schedule.since_wake, Reason::Schedule),
+            (self.keep_up.since_wake_up, wake_up),
             (self.since_rollout, Reason::Rollout),
             (since_any_call, Reason::AnyCalled),
             (since_assumed_call, Reason::NeverCalled),
@@ -920,16 +926,12 @@ impl ScaleInput<'_> {
             Some(Reason::Busy)
         } else if self.has_direct_connections {
             Some(Reason::DirectConnections)
+        } else if let Some(job) = self.workload.daily_job.clone() {
+            Some(Reason::DailyJob(job))
         } else if self.workload.rollout == Rollout::Unfinished {
             Some(Reason::Rollout)
-        } else if self.spec.pause == Some(Pause::Up) {
-            Some(Reason::Paused(Pause::Up))
         } else {
-            match self.schedule.calendar.mode {
-                WakeMode::Held => Some(Reason::Held),
-                WakeMode::Awake => Some(Reason::ScheduledAwake),
-                WakeMode::OnDemand | WakeMode::Off => None,
-            }
+            self.keep_up.as_use().map(Reason::KeptUp)
         }
     }
 
@@ -948,21 +950,38 @@ impl ScaleInput<'_> {
     fn own_reason_not_to_stop(&self) -> Option<Motive> {
         let reason = if self.has_unknown_connections {
             Reason::UnknownConnections
-        } else if self.open_attempts > 0 && self.schedule.calendar.mode == WakeMode::Off {
+        } else if self.open_attempts > 0 && self.schedule.calendar.mode.is_off() {
             Reason::FinishingCalls
+        } else if let Some(kind) = self.protected_work() {
+            Reason::Working(kind)
         } else {
             Reason::DependentUp(self.lingering_dependent.clone()?)
         };
         Some(Motive::keep(reason, KEEP_RECHECK))
     }
 
+    /// Returns the work that delays the stop. A member that stays up anyway keeps only what it calls.
+    fn protected_work(&self) -> Option<WorkKind> {
+        let keeps_pods = self.stay_up.is_some() || self.replicas_requested <= self.replicas_min();
+        // A freeze interrupts work too.
+        let stays_up =
+            (keeps_pods && !self.can_freeze()) || self.workload.rollout == Rollout::Failed;
+        if stays_up || self.work_delay.min(self.unused_for()) >= WORK_DELAY_MAX {
+            return None;
+        }
+        self.work
+    }
+
     /// Gives replicas one inactivity timeout after their start, or after this gateway first saw
     /// them.
     fn motive_of_new_replicas(&self) -> Option<Motive> {
-        // The function may have been called just before this gateway first saw it.
-        if self.since_call.is_none()
-            && let Some(left) = remaining(self.idle_timeout(), self.since_seen)
-        {
+        // The function may have been called just before this gateway first saw it. A peer may know
+        // its last call, but not its work.
+        let wait = match self.since_call {
+            None => self.idle_timeout(),
+            Some(_) => self.idle_timeout().min(FIRST_REPORT_WAIT),
+        };
+        if let Some(left) = remaining(wait, self.since_seen) {
             return Some(Motive::keep(Reason::FoundRunning, left));
         }
 
@@ -977,7 +996,7 @@ impl ScaleInput<'_> {
                 MayFreeze::No
             }
             Reason::Frozen
-            | Reason::ReplicasMin
+            | Reason::KeptUp(KeepUpSetting::Minimum | KeepUpSetting::ScheduledMinimum)
             | Reason::ServiceObstacle
             | Reason::HarmfulStop
                 if self.can_freeze() =>
@@ -1013,7 +1032,7 @@ impl ScaleInput<'_> {
     /// Keeps as many replicas of an unneeded function as a call would start, if they can be frozen.
     fn target_when_frozen(&self) -> Option<Target> {
         // The kernel thaws a pod for any connection.
-        if self.schedule.calendar.mode == WakeMode::Off {
+        if self.schedule.calendar.mode.is_off() {
             return None;
         }
 
@@ -1038,11 +1057,7 @@ impl ScaleInput<'_> {
         let requested = self.replicas_requested;
         let min = self.replicas_min();
         if requested <= min {
-            let reason = if min > 0 {
-                Reason::ReplicasMin
-            } else {
-                Reason::Idle
-            };
+            let reason = self.keep_up.setting.map_or(Reason::Idle, Reason::KeptUp);
             return Target::indefinite(min, reason);
         }
 

@@ -10,12 +10,15 @@ mod summary;
 use std::time::Duration;
 
 use slimfaas_config::plural::counted;
+use slimfaas_model::agent::{BUSY_CPUS, WORK_DELAY_MAX, WorkKind};
+use slimfaas_model::example::{UseExample, UseState};
 use slimfaas_model::failure::{FailureSeverity, StartFailure};
+use slimfaas_model::keep_up::KeepUpSetting;
 use slimfaas_model::problem::Problem;
 use slimfaas_model::scaling::freeze::{FrozenPods, MayFreeze};
 use slimfaas_model::scaling::schedule::{CalendarState, WakeMode};
 use slimfaas_model::service::{DirectConnections, StopBlocker};
-use slimfaas_model::spec::{FunctionSpec, Pause};
+use slimfaas_model::spec::FunctionSpec;
 pub use slimfaas_model::status::FunctionState;
 use slimfaas_model::time::duration::millis;
 
@@ -110,6 +113,8 @@ pub struct ExplainInput<'a> {
     pub frozen: Option<FrozenPods>,
     /// Requests that replicas are serving.
     pub in_flight: u32,
+    /// The most relevant call through a gateway. Its path is not for every reader of the text.
+    pub gateway_use: Option<UseExample>,
     /// Connections that bypass the gateways.
     pub direct: DirectConnections,
     /// The reason why the function's Services do not allow it to sleep.
@@ -416,7 +421,7 @@ impl ExplainInput<'_> {
 
         match self.sleeps_in() {
             Some(sleeps_in) => self.up_until_timeout(decision, age, sleeps_in),
-            None if decision.scheduled_min.unwrap_or(self.spec.replicas_min) == 0 => {
+            None if decision.keep_up.replicas == 0 => {
                 format!("Up{}.", self.and_because())
             }
             None => self.up_at_minimum(decision),
@@ -424,6 +429,14 @@ impl ExplainInput<'_> {
     }
 
     fn busy(&self) -> String {
+        if let Some(example) = &self.gateway_use
+            && example.state == UseState::Open
+            && example.request.is_empty()
+        {
+            let connections = counted(self.in_flight, "relayed connection");
+            return format!("In use: {connections} open.{}", self.and_waiting());
+        }
+
         let requests = counted(self.in_flight, "request");
         match self.waiting {
             0 => format!("Busy: {requests} in flight."),
@@ -496,12 +509,11 @@ impl ExplainInput<'_> {
     }
 
     fn up_at_minimum(&self, decision: &Decision) -> String {
-        let begin = if decision.scheduled_min.is_some() {
-            "Up"
-        } else {
-            "Always up"
+        let (begin, setting) = match decision.keep_up.setting {
+            Some(KeepUpSetting::Minimum) | None => ("Always up", KeepUpSetting::Minimum),
+            Some(setting) => ("Up", setting),
         };
-        let minimum = because(&Reason::ReplicasMin, self.spec);
+        let minimum = describe_setting(setting, self.spec);
         format!("{begin}: {minimum}.{}", self.not_frozen())
     }
 
@@ -523,12 +535,12 @@ impl ExplainInput<'_> {
         }
 
         let cause = self.latest_use(reason);
-        let end = match decision.scheduled_min.unwrap_or(self.spec.replicas_min) {
+        let end = match decision.keep_up.replicas {
             0 => "Sleeps".to_owned(),
             min => format!("Goes back to {}", counted(min, "replica")),
         };
         let left = span(sleeps_in);
-        if decision.calendar.mode == WakeMode::Off {
+        if decision.calendar.mode.is_off() {
             return format!("{cause} {end} in {left}.");
         }
         format!(
@@ -542,7 +554,7 @@ impl ExplainInput<'_> {
             Reason::WaitingRequests | Reason::Busy | Reason::DirectConnections | Reason::Call => {
                 self.called()
             }
-            Reason::Schedule => "Up because its schedule woke it.".to_owned(),
+            Reason::KeptUp(KeepUpSetting::WakeUp) => "Up because its schedule woke it.".to_owned(),
             Reason::DependentCalled(function) => {
                 format!("Up because {function} depends on it and was called.")
             }
@@ -588,7 +600,7 @@ impl ExplainInput<'_> {
     }
 
     fn asleep(&self) -> String {
-        if let Some(Reason::StoppedByOwner | Reason::Paused(Pause::Stopped)) = self.reason() {
+        if let Some(Reason::StoppedByOwner | Reason::Paused) = self.reason() {
             return format!("Stopped{}. No request wakes it.", self.and_because());
         }
 
@@ -641,7 +653,7 @@ impl ExplainInput<'_> {
         if is_open_ended(&decision.reason) || is_group_kept_up || self.is_kept_awake() {
             return None;
         }
-        if self.replicas_requested <= decision.scheduled_min.unwrap_or(self.spec.replicas_min) {
+        if self.replicas_requested <= decision.keep_up.replicas {
             return None;
         }
 
@@ -715,15 +727,18 @@ impl Failure<'_> {
 fn is_open_ended(reason: &Reason) -> bool {
     matches!(
         reason,
-        Reason::Paused(_)
+        Reason::Paused
+            | Reason::KeptUp(KeepUpSetting::Pause)
             | Reason::FailedRollout
             | Reason::HarmfulStop
             | Reason::ServiceObstacle
             | Reason::ServiceMesh
             | Reason::FinishingCalls
+            | Reason::Working(_)
             | Reason::StopsAfter(_)
             | Reason::DependentUp(_)
             | Reason::RunningJob(_)
+            | Reason::DailyJob(_)
     )
 }
 
@@ -749,11 +764,10 @@ pub fn because(reason: &Reason, spec: &FunctionSpec) -> String {
         Reason::ServiceObstacle => "its Services cannot be switched to the gateway".to_owned(),
         Reason::ServiceMesh => "a service mesh carries its connections".to_owned(),
         Reason::Call => "it was called".to_owned(),
-        Reason::Schedule => "its schedule wakes it".to_owned(),
-        Reason::ScheduledAwake => "its schedule keeps it awake".to_owned(),
+        Reason::KeptUp(setting) => describe_setting(*setting, spec),
         Reason::ScheduledOff => "it is off by its schedule".to_owned(),
+        Reason::Working(kind) => describe_work(*kind),
         Reason::FinishingCalls => "queued calls are still running".to_owned(),
-        Reason::Held => "`slimfaas wake` holds it awake".to_owned(),
         Reason::DependentWaiting(function) => format!("{function} depends on it and is needed"),
         Reason::DependentCalled(function) => format!("{function} depends on it and was called"),
         Reason::DependentUp(function) => format!("{function} depends on it and is still up"),
@@ -763,11 +777,6 @@ pub fn because(reason: &Reason, spec: &FunctionSpec) -> String {
         Reason::Idle => "it is not in use".to_owned(),
         Reason::SleepRequested => "an operator asked it to sleep".to_owned(),
         Reason::RecentStart => "it was woken or scaled up recently".to_owned(),
-        // The schedule overrides `ReplicasMin` at some times, so the annotation may not apply now.
-        Reason::ReplicasMin if spec.minimums().any(|(min, _)| min != spec.replicas_min) => {
-            "it has a minimum of replicas at this time of day".to_owned()
-        }
-        Reason::ReplicasMin => format!("SlimFaas/ReplicasMin is {}", spec.replicas_min),
         Reason::Frozen => "it is not in use and is frozen".to_owned(),
         Reason::BlockedByDependency(blocker) => format!("{blocker} is not ready"),
         Reason::StartsAfterStop => "its old pods are still terminating".to_owned(),
@@ -778,7 +787,7 @@ pub fn because(reason: &Reason, spec: &FunctionSpec) -> String {
         Reason::Replacement => {
             "a frozen pod that did not answer or get its requests back is replaced".to_owned()
         }
-        Reason::Paused(pause) => format!("SlimFaas/Paused is {pause}"),
+        Reason::Paused => "SlimFaas/Paused is Stopped".to_owned(),
         Reason::StoppedByOwner => "its owner has scaled it to zero".to_owned(),
         Reason::Rollout => "it has a new pod template".to_owned(),
         Reason::FailedRollout => "its rollout has failed, which sleep would hide".to_owned(),
@@ -786,9 +795,34 @@ pub fn because(reason: &Reason, spec: &FunctionSpec) -> String {
         Reason::UnknownConnections => "the agent of its node has stopped reporting".to_owned(),
         Reason::MemberWaiting(member) => format!("{} of its group is needed", member.name),
         Reason::MemberUp(member) => format!("{} keeps its group awake", member.name),
-        Reason::StopsAfter(member) => format!("{} may still need it", member.name),
-        Reason::RunningJob(job) => format!("the Job {job} is running"),
+        Reason::StopsAfter(member) => format!(
+            "it stops after {} (callers stop first, members with a claim last)",
+            member.name
+        ),
+        Reason::RunningJob(job) | Reason::DailyJob(job) => format!("the Job {job} is running"),
     }
+}
+
+fn describe_setting(setting: KeepUpSetting, spec: &FunctionSpec) -> String {
+    match setting {
+        KeepUpSetting::Minimum => format!("SlimFaas/ReplicasMin is {}", spec.replicas_min),
+        KeepUpSetting::ScheduledMinimum => {
+            "it has a minimum of replicas at this time of day".to_owned()
+        }
+        KeepUpSetting::WakeUp => "its schedule wakes it".to_owned(),
+        KeepUpSetting::AwakePeriod => "SlimFaas/Schedule keeps it awake".to_owned(),
+        KeepUpSetting::Hold => "`slimfaas wake` holds it awake".to_owned(),
+        KeepUpSetting::Pause => "SlimFaas/Paused is Up".to_owned(),
+    }
+}
+
+fn describe_work(kind: WorkKind) -> String {
+    let work = match kind {
+        WorkKind::Cpu => &format!("it needs more than {BUSY_CPUS} CPU"),
+        WorkKind::Process => "it runs a process that `kubectl exec` has left behind",
+    };
+    let limit = exactly(WORK_DELAY_MAX);
+    format!("{work}, which delays the stop for at most {limit} after the last use")
 }
 
 /// Describes a mode at `now`, in Unix milliseconds. Returns `None` for the usual one.
@@ -804,6 +838,9 @@ pub fn describe_calendar(calendar: CalendarState, now: u64) -> Option<String> {
 
     match calendar.mode {
         WakeMode::OnDemand => None,
+        WakeMode::OnClick => Some(format!(
+            "Off by its schedule{rest}: its page's button or `slimfaas wake` keeps it awake."
+        )),
         WakeMode::Off => Some(format!(
             "Off by its schedule{rest}: only `slimfaas wake` keeps it awake."
         )),

@@ -11,9 +11,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use slimfaas_model::function::FunctionId;
+use slimfaas_model::keep_up::KeepUpSetting;
 use slimfaas_model::scaling::freeze::MayFreeze;
 use slimfaas_model::scaling::group::GroupPhase;
-use slimfaas_model::spec::{Dependency, Pause};
+use slimfaas_model::spec::Dependency;
 use slimfaas_platform::clock::Tick;
 use slimfaas_registry::decision::{Blocker, BlockerKind, GroupDecision, MemberReason, RequestHold};
 
@@ -32,6 +33,7 @@ const START_RECHECK: Duration = Duration::from_secs(1);
 const HEAD_START_MAX: Duration = Duration::from_secs(30);
 
 /// One member at one moment.
+#[derive(Clone)]
 pub(crate) struct GroupMember<'a> {
     pub id: &'a FunctionId,
     pub input: ScaleInput<'a>,
@@ -70,8 +72,7 @@ impl GroupMember<'_> {
 
     fn calls_any(&self, members: &[GroupMember<'_>]) -> bool {
         let mut others = members.iter().filter(|other| other.id != self.id);
-        self.stage == StopStage::UnobservedCaller
-            || others.any(|other| other.callers.observed.contains(&*self.id.name))
+        others.any(|other| other.callers.observed.contains(&*self.id.name))
     }
 
     /// Returns whether a member of an unused group stops now, or once its autoscaler is paused.
@@ -160,7 +161,8 @@ pub(crate) fn decide(
         describe_start(awaited, strongest)
     } else {
         progress.reset();
-        order_stop(members, &mut decisions)
+        let awaited = order_stop(members, &mut decisions);
+        describe_stop(members, &decisions, awaited)
     };
     let motive_for_dependencies = motive_for_dependencies(members, group.phase, kind);
 
@@ -193,6 +195,15 @@ fn share_clock(members: &mut [GroupMember<'_>]) -> Option<MemberMotive> {
         .filter(|member| !member.input.is_left_stopped())
         .map(|member| member.input.unused_for())
         .min()?;
+    let work_delay = members
+        .iter()
+        .filter(|member| !member.input.is_left_stopped())
+        .map(|member| member.input.work_delay)
+        .fold(unused_for, Duration::min);
+    for member in &mut *members {
+        member.input.work_delay = work_delay;
+    }
+
     let strongest =
         members
             .iter()
@@ -262,8 +273,8 @@ fn describe_start(awaited: Vec<FunctionId>, strongest: Option<MemberMotive>) -> 
     }
 }
 
-/// Postpones the stop of each member that another one may still need, and describes the group.
-fn order_stop(members: &[GroupMember<'_>], decisions: &mut [Decision]) -> GroupDecision {
+/// Postpones the stop of each member that another one may still need. Returns those that stop now.
+fn order_stop(members: &[GroupMember<'_>], decisions: &mut [Decision]) -> Vec<FunctionId> {
     let order = StopOrder::of(running_members(members, decisions));
     // Only a wake resumes an autoscaler.
     let can_wake = members
@@ -284,22 +295,32 @@ fn order_stop(members: &[GroupMember<'_>], decisions: &mut [Decision]) -> GroupD
             awaited.push(member.id.clone());
         }
     }
+    awaited
+}
 
-    let awaits_job = decisions
+/// Describes a group that is not in use.
+fn describe_stop(
+    members: &[GroupMember<'_>],
+    decisions: &[Decision],
+    awaited: Vec<FunctionId>,
+) -> GroupDecision {
+    let awaits_work = decisions
         .iter()
-        .any(|decision| matches!(decision.reason, Reason::RunningJob(_)));
+        .any(|decision| matches!(decision.reason, Reason::RunningJob(_) | Reason::Working(_)));
+    let is_stop_delayed = awaits_work && !stays_up_after_work(members);
+
     let mut kept_up_by = None;
-    let phase = if awaits_job || !awaited.is_empty() {
+    let phase = if is_stop_delayed || !awaited.is_empty() {
         GroupPhase::Stopping
     } else if !all_stay_up(decisions) {
         GroupPhase::Asleep
     } else if let Some(scheduled) = members
         .iter()
-        .find(|member| member.input.schedule.overrides.has_minimum())
+        .find(|member| member.input.keep_up.setting == Some(KeepUpSetting::ScheduledMinimum))
     {
         kept_up_by = Some(MemberReason {
             member: scheduled.id.clone(),
-            reason: Reason::ReplicasMin,
+            reason: Reason::KeptUp(KeepUpSetting::ScheduledMinimum),
         });
         GroupPhase::Awake
     } else {
@@ -310,6 +331,17 @@ fn order_stop(members: &[GroupMember<'_>], decisions: &mut [Decision]) -> GroupD
         kept_up_by,
         awaited,
     }
+}
+
+/// Returns whether no member would stop even if the group's Jobs had ended.
+fn stays_up_after_work(members: &[GroupMember<'_>]) -> bool {
+    let mut members = members.to_vec();
+    let mut decisions = Vec::new();
+    for member in &mut members {
+        member.input.workload.running_job = None;
+        decisions.push(decide::decide(&member.input));
+    }
+    order_stop(&members, &mut decisions).is_empty() && all_stay_up(&decisions)
 }
 
 /// Returns whether members run, and the gateway has neither stopped nor frozen any.
@@ -332,7 +364,7 @@ fn predecessor<'a>(
     }
 
     // Callers that stay up can use the remaining replicas, and cannot overrule an operator.
-    if decision.replicas > 0 || decision.reason == Reason::Paused(Pause::Stopped) {
+    if decision.replicas > 0 || decision.reason == Reason::Paused {
         order.stopping_predecessor(&member.id.name)
     } else {
         order.predecessor(&member.id.name)

@@ -1,15 +1,15 @@
 //! Keeps the state of one function between two decisions, and builds the input of the next one.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use slimfaas_model::function::FunctionId;
+use slimfaas_model::keep_up::KeepUp;
 use slimfaas_model::plan::ScaleToZero;
 use slimfaas_model::scaling::schedule::{CalendarState, WakeMode};
 use slimfaas_model::scaling::wish::is_hold_in_force;
-use slimfaas_model::scaling::workload::Rollout;
+use slimfaas_model::scaling::workload::{Rollout, WakeStep};
 use slimfaas_model::spec::Dependency;
 use slimfaas_orchestrator::Orchestrator;
 use slimfaas_platform::clock::{Instant, Tick};
@@ -55,9 +55,6 @@ pub(crate) struct TrackedFunction {
     observed_mode: Option<ObservedMode>,
     rollout_ended_at: Option<Tick>,
     first_seen: Tick,
-    /// The pods that already ran when this gateway first saw the function in its group. Agents do
-    /// not see connections that are older than the membership.
-    unobserved_pods: BTreeSet<Arc<str>>,
     dependent_start: Option<DependentStart>,
     schedule: Option<CachedSchedule>,
     /// State of the demand rule, if the function scales by demand.
@@ -70,6 +67,8 @@ pub(crate) struct SleepSettings {
     timeout: ConfiguredTimeout,
     /// The mode by a hold or by the schedule's periods; `None` without either.
     calendar: Option<CalendarState>,
+    /// The recorded start of the present sleep.
+    asleep_since: Option<DateTime<Utc>>,
 }
 
 impl SleepSettings {
@@ -78,6 +77,10 @@ impl SleepSettings {
         Some(Self {
             timeout: members.iter().map(|member| member.timeout).max()?,
             calendar: members.iter().filter_map(|member| member.calendar).max(),
+            asleep_since: members
+                .iter()
+                .filter_map(|member| member.asleep_since)
+                .min(),
         })
     }
 }
@@ -86,7 +89,9 @@ impl SleepSettings {
 #[derive(Clone, Copy)]
 struct ObservedMode {
     mode: WakeMode,
-    /// The start of the mode; [`Tick::NEVER`] if that was before this gateway saw the function.
+    /// A daily Job keeps the function up. Its end counts like that of a hold.
+    has_daily_job: bool,
+    /// The last change of either; [`Tick::NEVER`] if that was before this gateway saw the function.
     since: Tick,
 }
 
@@ -139,7 +144,6 @@ impl TrackedFunction {
             observed_mode: None,
             rollout_ended_at: None,
             first_seen: now,
-            unobserved_pods: running_member_pods(function),
             dependent_start: None,
             schedule: None,
             demand: None,
@@ -160,16 +164,9 @@ impl TrackedFunction {
             self.group_settings = None;
         }
 
-        if previous.spec.group == updated.spec.group {
-            self.unobserved_pods
-                .retain(|name| updated.pods.iter().any(|pod| pod.name == *name));
-        } else {
-            self.unobserved_pods = running_member_pods(updated);
-        }
-
         let rollout = updated.workload.rollout;
         let has_ended = rollout != previous.workload.rollout && rollout != Rollout::Unfinished;
-        if has_ended && updated.replicas_requested > 0 {
+        if has_ended && previous.workload.rollout.is_open() && updated.replicas_requested > 0 {
             self.rollout_ended_at = Some(now);
         }
 
@@ -218,7 +215,19 @@ impl TrackedFunction {
     ) -> ScaleInput<'a> {
         let tick = Tick::of(now.at);
         let schedule = self.schedule_ages(now.utc);
-        self.observe_mode(schedule.calendar.mode, tick);
+        let mut workload = function.workload.clone();
+        if schedule.calendar.mode == WakeMode::Off {
+            workload.daily_job = None;
+        }
+        self.observe_mode(schedule.calendar.mode, workload.daily_job.is_some(), tick);
+
+        let last_wake = self.schedule_outcome(now.utc).last_wake;
+        let keep_up = KeepUp::new(
+            &function.spec,
+            schedule.calendar.mode,
+            schedule.overrides.replicas_min,
+            last_wake.map(|wake| between(wake, now.utc)),
+        );
 
         let frozen = if function.plan.sleep.freezes {
             Some(function.live.freezing.track_pods(&function.pods, tick))
@@ -238,7 +247,7 @@ impl TrackedFunction {
             replicas_requested: function.replicas_requested,
             // A workload without a port is routable, and has no endpoint.
             replicas_ready: function.replicas_ready().max(function.replicas_routable()),
-            workload: function.workload.clone(),
+            workload,
             stay_up: reason_to_stay_up(function),
             keeps_group_up: function.plan.sleep.keeps_group_up,
             has_unschedulable_pod: has_unschedulable_pod(function),
@@ -251,10 +260,13 @@ impl TrackedFunction {
             open_attempts: usage.queue.running.saturating_add(usage.queue.accepted),
             has_direct_connections: usage.direct.open > 0,
             has_unknown_connections: usage.direct.is_unknown,
+            work: function.live.direct.work(function.pods.iter(), tick),
+            work_delay: self.work_delay(usage, tick),
             since_call: age(usage.calls.last_call, tick),
 
             // Other sources of a replica count.
             schedule,
+            keep_up,
             autoscaler: function.autoscaler.as_deref(),
             triggers: replicas_by_triggers(function),
 
@@ -278,33 +290,6 @@ impl TrackedFunction {
         }
     }
 
-    /// Describes `function` as one of the `members` of its group.
-    pub(crate) fn group_member<'a>(
-        &self,
-        function: &'a Function,
-        input: ScaleInput<'a>,
-        members: &[Arc<Function>],
-    ) -> GroupMember<'a> {
-        let sleep = function.plan.sleep;
-        let stage = if !sleep.has_service && !self.unobserved_pods.is_empty() {
-            StopStage::UnobservedCaller
-        } else if sleep.has_claim {
-            StopStage::WithClaim
-        } else {
-            StopStage::WithoutClaim
-        };
-
-        GroupMember {
-            id: &function.id,
-            input,
-            stage,
-            is_callable: function.is_callable(),
-            readiness: readiness_of(function),
-            has_pods: !function.pods.is_empty(),
-            callers: update_callers(function, members),
-        }
-    }
-
     /// Returns the settings that the function's own annotations and hold give at this time.
     pub(crate) fn own_settings(&mut self, now: DateTime<Utc>) -> SleepSettings {
         let outcome = self.schedule_outcome(now);
@@ -323,6 +308,7 @@ impl TrackedFunction {
         SleepSettings {
             timeout: ConfiguredTimeout { origin, length },
             calendar: present_hold(&self.function, now).or(outcome.calendar),
+            asleep_since: asleep_since(&self.function),
         }
     }
 
@@ -332,33 +318,64 @@ impl TrackedFunction {
         self.changes.end_grace();
     }
 
-    fn observe_mode(&mut self, mode: WakeMode, now: Tick) {
-        let Some(observed) = &mut self.observed_mode else {
-            let since = Tick::NEVER;
-            self.observed_mode = Some(ObservedMode { mode, since });
-            return;
-        };
+    /// Returns the time since the last use that may have caused work. A change of the mode counts,
+    /// since a hold is use until it ends, and an `Off` period replaces the time of the last call.
+    fn work_delay(&self, usage: &Usage, now: Tick) -> Duration {
+        let mut used_at = self.first_seen;
+        if let Some(observed) = self.observed_mode {
+            used_at = used_at.max(observed.since);
+            if !observed.mode.is_off() {
+                used_at = used_at.max(usage.calls.last_call);
+            }
+        }
 
-        if observed.mode != mode {
-            *observed = ObservedMode { mode, since: now };
-            if mode == WakeMode::Off {
+        let since_start = self.changes.since_start(now).unwrap_or(Duration::MAX);
+        used_at.until(now).min(since_start)
+    }
+
+    fn observe_mode(&mut self, mode: WakeMode, has_daily_job: bool, now: Tick) {
+        let observed = self.observed_mode.get_or_insert(ObservedMode {
+            mode,
+            has_daily_job,
+            since: Tick::NEVER,
+        });
+
+        if observed.mode != mode || observed.has_daily_job != has_daily_job {
+            observed.mode = mode;
+            observed.has_daily_job = has_daily_job;
+            observed.since = now;
+            if mode.is_off() {
                 self.changes.end_grace();
             }
         }
     }
 
-    pub(crate) fn is_held(&self) -> bool {
-        self.observed_mode
-            .is_some_and(|observed| observed.mode == WakeMode::Held)
+    /// Returns whether the function's hold or daily Job wakes a dependency that is off by `mode`.
+    pub(crate) fn overrules(&self, mode: WakeMode) -> bool {
+        self.observed_mode.is_some_and(|observed| {
+            observed.mode == WakeMode::Held || (observed.has_daily_job && mode == WakeMode::OnClick)
+        })
     }
 
     /// Applies the last [`Self::end_timeout`] and an `Off` period to an input that has all its uses.
-    pub(crate) fn expire_uses(&self, input: &mut ScaleInput<'_>, now: Tick) {
+    pub(crate) fn expire_uses(&self, input: &mut ScaleInput<'_>, now: Moment) {
+        // A sleep that is older than this gateway may have followed a request that it never saw.
+        let recorded = match self.group_settings {
+            Some(settings) => settings.asleep_since,
+            None => asleep_since(&self.function),
+        };
+        if let Some(ago) = recorded.map(|since| between(since, now.utc))
+            && ago > input.since_seen
+        {
+            input.end_timeout(ago);
+        }
+
+        let now = Tick::of(now.at);
         if let Some(ended_at) = self.timeout_ended_at {
             input.end_timeout(ended_at.until(now));
         }
         if let Some(observed) = self.observed_mode
-            && observed.mode == WakeMode::Off
+            && observed.mode.is_off()
         {
             input.ignore_use(observed.since.until(now));
         }
@@ -428,17 +445,12 @@ impl TrackedFunction {
 
         let mut overrides = outcome.overrides.unwrap_or_default();
         overrides.idle_timeout = Some(settings.timeout.length);
-        // Entries apply on every day, so a weekend or a holiday has to replace their minimum.
-        if calendar.mode == WakeMode::Off && overrides.has_minimum() {
-            overrides.replicas_min = None;
-        }
 
         let next_change = [outcome.next_change, calendar.until]
             .into_iter()
             .flatten()
             .min();
         ScheduleAges {
-            since_wake: outcome.last_wake.map(|wake| between(wake, now)),
             overrides,
             calendar,
             change_in: next_change.map(|change| between(now, change).min(WALL_CLOCK_RECHECK)),
@@ -463,6 +475,14 @@ impl CachedSchedule {
     fn holds_at(&self, now: DateTime<Utc>) -> bool {
         self.computed_at <= now && self.outcome.next_change.is_none_or(|change| now < change)
     }
+}
+
+/// Returns the time of a stop for lack of use. A paused member stops even while its group is used.
+fn asleep_since(function: &Function) -> Option<DateTime<Utc>> {
+    if function.replicas_requested > 0 || function.spec.pause.is_some() {
+        return None;
+    }
+    DateTime::from_timestamp(function.workload.sleep?.since, 0)
 }
 
 /// Returns the function's hold, unless it has expired or is too long.
@@ -490,16 +510,27 @@ fn between(from: DateTime<Utc>, to: DateTime<Utc>) -> Duration {
     (to - from).to_std().unwrap_or_default()
 }
 
-/// Returns the pods of a member that have an address, and so may have connections.
-fn running_member_pods(function: &Function) -> BTreeSet<Arc<str>> {
-    if function.spec.group.is_none() {
-        return BTreeSet::new();
-    }
+/// Describes `function` as one of the `members` of its group.
+pub(crate) fn group_member<'a>(
+    function: &'a Function,
+    input: ScaleInput<'a>,
+    members: &[Arc<Function>],
+) -> GroupMember<'a> {
+    let stage = if function.plan.sleep.has_claim {
+        StopStage::WithClaim
+    } else {
+        StopStage::WithoutClaim
+    };
 
-    let pods = function.pods.iter();
-    pods.filter(|pod| pod.url.is_some())
-        .map(|pod| Arc::clone(&pod.name))
-        .collect()
+    GroupMember {
+        id: &function.id,
+        input,
+        stage,
+        is_callable: function.is_callable(),
+        readiness: readiness_of(function),
+        has_pods: !function.pods.is_empty(),
+        callers: update_callers(function, members),
+    }
 }
 
 /// Returns the `members` that need `function`, and forgets the connections of those without pods.
@@ -552,9 +583,18 @@ pub(crate) fn readiness_of(member: &Function) -> MemberReadiness {
         MemberReadiness::Routable
     } else if is_broken {
         MemberReadiness::Broken
+    } else if awaits_pod(member) {
+        MemberReadiness::AwaitsPod
     } else {
         MemberReadiness::Starting
     }
+}
+
+/// Returns whether Kubernetes is preparing a pod of the member, and none has failed.
+fn awaits_pod(member: &Function) -> bool {
+    let mut pods = member.pods.iter();
+    member.workload.wake_step == Some(WakeStep::Pod)
+        && !pods.any(|pod| matches!(pod.state, PodState::Failed(_)))
 }
 
 /// Returns whether a member without a Service is woken while a former pod may be finishing a job.

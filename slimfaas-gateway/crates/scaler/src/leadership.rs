@@ -70,6 +70,8 @@ async fn change_of(receiver: &mut watch::Receiver<bool>) {
 
 #[cfg(test)]
 mod tests {
+    use slimfaas_model::keep_up::KeepUpSetting;
+
     use slimfaas_model::function::FunctionId;
 
     use super::*;
@@ -112,7 +114,10 @@ mod tests {
 
         assert_eq!(actors(0, 1, Reason::WaitingRequests), EVERY_GATEWAY);
         assert_eq!(actors(0, 1, dependent), EVERY_GATEWAY);
-        assert_eq!(actors(0, 1, Reason::Schedule), EVERY_LEADER);
+        assert_eq!(
+            actors(0, 1, Reason::KeptUp(KeepUpSetting::WakeUp)),
+            EVERY_LEADER
+        );
         assert_eq!(actors(1, 2, Reason::WaitingRequests), EVERY_LEADER);
         assert_eq!(actors(2, 0, Reason::Idle), ["sole", "leader"]);
     }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use slimfaas_model::keep_up::KeepUp;
 use slimfaas_model::plan::ScaleToZero;
 use slimfaas_model::scaling::workload::WorkloadState;
 use slimfaas_platform::clock::{self, Tick};
@@ -10,7 +11,7 @@ use slimfaas_registry::view::Function;
 
 use crate::decide::{Reason, ScheduleAges, StayUp};
 use crate::group::{self, GroupMember, WakeProgress};
-use crate::input::{Moment, TrackedFunction};
+use crate::input::{Moment, TrackedFunction, group_member};
 
 /// The risk of a member for which [`may_have_outbound_work`] holds, and its remedy.
 pub const OUTBOUND_WORK_ADVICE: &str = "work that arrives over an outbound connection, as from a \
@@ -112,6 +113,7 @@ fn idle_member<'a>(
     }
 
     input.schedule = ScheduleAges::default();
+    input.keep_up = KeepUp::unscheduled(&function.spec);
     input.triggers = None;
     input.frozen = None;
     input.grace = None;
@@ -121,5 +123,5 @@ fn idle_member<'a>(
     if function.plan.sleep.scale_to_zero == ScaleToZero::AwaitsAgents {
         input.stay_up = Some(StayUp::SwitchBlocked);
     }
-    tracked.group_member(function, input, members)
+    group_member(function, input, members)
 }

@@ -28,8 +28,9 @@ const BPFFS: &str = "/sys/fs/bpf";
 const TRANSIENT_PODS: usize = 120;
 /// Pause between two changes, so that the agent does not handle them together.
 const CHANGE_INTERVAL: Duration = Duration::from_millis(20);
-/// Duration of the measurement of the CPU time without changes.
-const BASELINE: Duration = Duration::from_secs(4);
+/// Duration of the measurement of the CPU time without changes. It spans several of the agent's
+/// readings of the pods' CPU time.
+const BASELINE: Duration = Duration::from_secs(30);
 /// The agent has no backlog once it uses less than a quarter of this interval.
 const BACKLOG_INTERVAL: Duration = Duration::from_millis(200);
 

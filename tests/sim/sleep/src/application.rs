@@ -7,6 +7,8 @@ use slimfaas_api_server_model::{ApiServerModel, ObjectKey, field_of, set_field};
 pub(crate) const NAMESPACE: &str = "shop";
 pub(crate) const NAMESPACE_LABEL: &str = "served";
 pub(crate) const GROUP_ANNOTATION: &str = "SlimFaas/Group";
+pub(crate) const TIMEOUT_ANNOTATION: &str = "SlimFaas/TimeoutSecondBeforeSetReplicasMin";
+pub(crate) const CONSENT_ANNOTATION: &str = "SlimFaas/SafeToStop";
 pub(crate) const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 pub(crate) const NODE: &str = "node";
 /// Ends the tag of an image whose pods never become ready.
@@ -30,7 +32,7 @@ pub(crate) enum Component {
     Database,
     /// A Deployment with `SlimFaas/DrainSeconds`.
     Worker,
-    /// A CronJob.
+    /// A CronJob that is due each minute.
     Report,
     /// A resource that owns its pod, and stops by an annotation, as for CloudNativePG.
     Cluster,
@@ -147,7 +149,7 @@ impl Component {
         let template = self.template(tag);
         let mut spec = match self {
             Self::Report => {
-                json!({"schedule": "0 0 * * *", "jobTemplate": {"spec": {"template": template}}})
+                json!({"schedule": "* * * * *", "jobTemplate": {"spec": {"template": template}}})
             }
             _ => json!({"selector": {"matchLabels": {"app": self.name()}}, "template": template}),
         };
@@ -211,7 +213,7 @@ pub(crate) fn namespace_key() -> ObjectKey {
 pub(crate) fn create_fixed_objects(api: &mut ApiServerModel) {
     let annotations = json!({
         GROUP_ANNOTATION: NAMESPACE,
-        "SlimFaas/TimeoutSecondBeforeSetReplicasMin": IDLE_SECONDS,
+        TIMEOUT_ANNOTATION: IDLE_SECONDS,
     });
     let metadata = json!({"labels": {NAMESPACE_LABEL: "true"}, "annotations": annotations});
     api.merge(&namespace_key(), &json!({"metadata": metadata}));

@@ -1,10 +1,10 @@
 //! The callers of the group, and the ways in which gateways learn of them: their own data path,
-//! their peers, and the node agent.
+//! their peers, and the node agent. The agent also reports the pods that are busy.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use slimfaas_model::agent::{NodeReport, PodConnections};
+use slimfaas_model::agent::{NodeReport, PodConnections, PodWork, WorkKind};
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_registry::calls::PeerCalls;
 use slimfaas_registry::view::Function;
@@ -24,11 +24,22 @@ pub(crate) const REPORT_PERIOD: Millis = 2_000;
 pub(crate) type RunningGateways = BTreeMap<usize, GatewayProcess>;
 
 pub(crate) struct GroupCallers {
+    pub(crate) busy_pods: Vec<BusyPod>,
+    /// The last time at which a call was open.
+    pub(crate) last_use: Millis,
     bug: Option<SleepBug>,
     calls: Vec<OpenCall>,
     /// The time at which each pod last had a direct connection.
     pods_used_at: BTreeMap<String, Millis>,
     next_report: Millis,
+}
+
+/// A pod that computes without a caller, as for a background job.
+pub(crate) struct BusyPod {
+    pub(crate) component: Component,
+    pub(crate) name: String,
+    pub(crate) since: Millis,
+    pub(crate) until: Millis,
 }
 
 struct OpenCall {
@@ -46,6 +57,8 @@ enum CallPath {
 impl GroupCallers {
     pub(crate) fn new(bug: Option<SleepBug>) -> Self {
         Self {
+            busy_pods: Vec::new(),
+            last_use: 0,
             bug,
             calls: Vec::new(),
             pods_used_at: BTreeMap::new(),
@@ -110,6 +123,11 @@ impl GroupCallers {
         }
         self.calls
             .retain_mut(|call| call.advance(cluster, gateways, now));
+        if !self.calls.is_empty() {
+            self.last_use = now;
+        }
+        self.busy_pods
+            .retain(|pod| now < pod.until && has_ready_pod(cluster, pod.component, &pod.name));
 
         for (ordinal, gateway) in gateways {
             let mut peers = gateways.iter().filter(|(other, _)| *other != ordinal);
@@ -151,9 +169,26 @@ impl GroupCallers {
                 connections.version = used_at;
                 connections.idle_ms = now - used_at;
             }
+            self.report_work(&mut connections, now);
             report.connections.push(connections);
         }
         report
+    }
+
+    fn report_work(&self, report: &mut PodConnections, now: Millis) {
+        report.work = PodWork::Idle;
+        if self.busy_pods.iter().all(|pod| pod.name != report.pod) {
+            return;
+        }
+
+        match self.bug {
+            Some(SleepBug::UnreportedWork) => {}
+            Some(SleepBug::WorkAsUse) => {
+                report.open = 1;
+                report.version = now;
+            }
+            _ => report.work = PodWork::Busy(WorkKind::Cpu),
+        }
     }
 }
 
@@ -166,10 +201,8 @@ impl OpenCall {
         now: Millis,
     ) -> bool {
         let (gateway, web, gauge) = match &self.path {
-            CallPath::Direct { pod: name } => {
-                let pods = cluster.pods(Component::Web);
-                return now < self.ends
-                    && pods.iter().any(|pod| name_of(pod) == name && is_ready(pod));
+            CallPath::Direct { pod } => {
+                return now < self.ends && has_ready_pod(cluster, Component::Web, pod);
             }
             CallPath::Held { gateway, web } => (*gateway, web, &web.live.calls.waiting),
             CallPath::Relayed { gateway, web } => (*gateway, web, &web.live.calls.in_flight),
@@ -193,6 +226,11 @@ impl OpenCall {
         }
         true
     }
+}
+
+fn has_ready_pod(cluster: &SimulatedCluster, component: Component, name: &str) -> bool {
+    let pods = cluster.pods(component);
+    pods.iter().any(|pod| name_of(pod) == name && is_ready(pod))
 }
 
 /// Returns the way to a ready pod, unless the Service is switched to the gateways.
@@ -244,14 +282,16 @@ fn report_peer(gateway: &GatewayProcess, peer: Option<&GatewayProcess>) {
 fn report_node(gateway: &GatewayProcess, report: &NodeReport) {
     let now = Tick::of(clock::now());
     for function in gateway.registry.view().iter() {
+        let traffic = &function.live.direct;
+        let previous_work = traffic.work(function.pods.iter(), now);
         for connections in &report.connections {
-            let used_at = function
-                .live
-                .direct
-                .report(connections.clone(), &function.pods, now);
+            let used_at = traffic.report(connections.clone(), &function.pods, now);
             if let Some(at) = used_at {
                 gateway.wake.called(function, at);
             }
+        }
+        if traffic.work(function.pods.iter(), now) != previous_work {
+            gateway.wake.notify(function);
         }
     }
     gateway.registry.agents.record_report(report, now);

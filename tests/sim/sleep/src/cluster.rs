@@ -2,6 +2,7 @@
 //! react to its changes after random delays.
 
 mod controllers;
+pub(crate) mod cron_jobs;
 pub(crate) mod kubelet;
 pub(crate) mod operators;
 
@@ -12,6 +13,7 @@ use serde_json::Value;
 use slimfaas_api_server_model::{ApiServerModel, ModelError, ModelRequest, ObjectKey, RequestVerb};
 use slimfaas_kube_objects::wishes::STATUS;
 
+use self::cron_jobs::CronJobController;
 use self::kubelet::{Kubelet, is_ready};
 use crate::application::{Component, NAMESPACE};
 use crate::timeline::{Millis, PendingEvents, Timeline};
@@ -58,6 +60,7 @@ pub(crate) struct SimulatedCluster {
     pub(crate) last_gateway_write: Millis,
     /// The resources to which gateways have written.
     pub(crate) written_resources: BTreeSet<String>,
+    pub(crate) cron_jobs: CronJobController,
     kubelet: Kubelet,
     syncs: PendingEvents<Component>,
     /// The components in `syncs`.
@@ -73,6 +76,7 @@ impl SimulatedCluster {
             stops: Vec::new(),
             last_gateway_write: 0,
             written_resources: BTreeSet::new(),
+            cron_jobs: CronJobController::default(),
             kubelet: Kubelet::new(),
             syncs: PendingEvents::new(),
             queued: BTreeSet::new(),
@@ -153,6 +157,7 @@ impl SimulatedCluster {
     /// Runs the controllers that are due, and returns their components.
     pub(crate) fn step(&mut self, time: &mut Timeline) -> Vec<Component> {
         self.kubelet.step(&mut self.api, time);
+        self.cron_jobs.step(&mut self.api, time);
 
         let mut synced = Vec::new();
         while let Some(component) = self.syncs.pop_due(time.now) {

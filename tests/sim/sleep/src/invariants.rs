@@ -1,11 +1,16 @@
-//! The guarantees of sleep, one in each module. `overlap` and `in_use` hold at all times. The others
-//! must come true once the faults have ended.
+//! The guarantees of sleep, one in each module. `declared`, `idle` and `leftovers` must come true
+//! once the faults have ended. The others hold during faults too.
 
+pub(crate) mod busy;
+pub(crate) mod consent;
+pub(crate) mod daily_runs;
 pub(crate) mod declared;
 pub(crate) mod idle;
 pub(crate) mod in_use;
 pub(crate) mod leftovers;
+pub(crate) mod missed_runs;
 pub(crate) mod overlap;
+pub(crate) mod restart;
 
 /// A broken guarantee.
 #[derive(Clone, Debug, PartialEq, Eq)]

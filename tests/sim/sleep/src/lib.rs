@@ -4,7 +4,8 @@
 //!
 //! `run` has the phases of a seed, and `world` advances its parts along a `timeline`:
 //!
-//! - the `cluster` runs the `application` that its `owner` declares, in some seeds with a `calendar`;
+//! - the `cluster` runs the `application` that its `owner` declares, in some seeds with a `calendar`
+//!   or in a special `situation`;
 //! - each `gateway` reaches the cluster through a faulty `link`, and is used by `callers`;
 //! - the `oracle` follows all writes, and tells the `invariants` what to expect.
 
@@ -12,6 +13,7 @@ mod application;
 mod calendar;
 mod callers;
 mod cluster;
+mod days;
 mod gateway;
 mod invariants;
 mod link;
@@ -19,9 +21,11 @@ mod oracle;
 mod owner;
 mod planted;
 mod run;
+mod situation;
 mod timeline;
 mod world;
 
 pub use self::invariants::SleepViolation;
 pub use self::planted::SleepBug;
 pub use self::run::{SleepOutcome, run};
+pub use self::situation::GroupSituation;

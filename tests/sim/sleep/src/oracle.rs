@@ -7,7 +7,7 @@ use slimfaas_api_server_model::managers_of;
 
 use crate::application::{Component, LAST_APPLIED, tag_of};
 use crate::callers::REPORT_PERIOD;
-use crate::cluster::kubelet::is_terminating;
+use crate::cluster::kubelet::{is_ready, is_terminating};
 use crate::cluster::{ClusterClient, ComponentWrite, MemberStop, SimulatedCluster};
 use crate::owner::{ArgoSetting, DeployTool};
 use crate::timeline::{Millis, Timeline};
@@ -25,6 +25,12 @@ pub(crate) struct SleepOracle {
     pub(crate) is_uninstalling: bool,
     /// The group has a schedule by which calls never keep it awake.
     pub(crate) ignores_calls: bool,
+    /// The end of the last stall of a watch of pods.
+    pub(crate) pods_stale_until: Millis,
+    /// The owner has scaled the cache up from zero, which may have undone a stop.
+    pub(crate) has_owner_restarted_cache: bool,
+    /// The gateways' stops of the cache, except for those that take back an early start.
+    pub(crate) cache_stops: u32,
     tool: DeployTool,
     /// The last replicas other than zero that the owner has written.
     last_running: BTreeMap<Component, u64>,
@@ -45,6 +51,9 @@ impl SleepOracle {
             faulty_until: 0,
             is_uninstalling: false,
             ignores_calls: false,
+            pods_stale_until: 0,
+            has_owner_restarted_cache: false,
+            cache_stops: 0,
             tool,
             last_running: BTreeMap::new(),
             declared_zero: BTreeSet::new(),
@@ -76,6 +85,9 @@ impl SleepOracle {
         time: &mut Timeline,
     ) {
         self.observe_start(write, cluster);
+        if write.component == Component::Cache && !write.before.is_null() {
+            self.observe_cache(write, cluster);
+        }
 
         if let ClusterClient::Owner { declares } = write.client {
             match (self.tool, declares) {
@@ -93,6 +105,21 @@ impl SleepOracle {
 
         if write.replicas_before() != write.replicas_after() {
             self.last_resize = time.now;
+        }
+    }
+
+    fn observe_cache(&mut self, write: &ComponentWrite, cluster: &SimulatedCluster) {
+        let pods = cluster.pods(Component::Cache);
+        let is_settled = !pods.is_empty() && pods.iter().all(|pod| is_ready(pod));
+
+        match (
+            write.client,
+            write.replicas_before(),
+            write.replicas_after(),
+        ) {
+            (ClusterClient::Owner { .. }, 0, 1) => self.has_owner_restarted_cache = true,
+            (ClusterClient::Gateway { .. }, 1, 0) if is_settled => self.cache_stops += 1,
+            _ => {}
         }
     }
 
@@ -167,6 +194,12 @@ impl SleepOracle {
         self.excused_replicas.get(&component) == Some(&replicas)
     }
 
+    /// A run may become due between a gateway's decision to resume a CronJob and the arrival of its
+    /// requests, which a fault delays further.
+    pub(crate) fn excuses_late_run(&self, due_at: Millis, now: Millis) -> bool {
+        now < due_at + RECOVERY_TIME || due_at < self.faulty_until + RECOVERY_TIME
+    }
+
     pub(crate) fn excuses_overlap(&self, component: Component) -> bool {
         self.started_over_old_pods.contains(&component)
     }
@@ -179,6 +212,11 @@ impl SleepOracle {
         let prevents_overlap =
             stop.component == Component::Cache && self.excuses_overlap(stop.component);
         stop.sent_at < in_use_since + NOTICE_TIME || ends_drain || prevents_overlap
+    }
+
+    /// Work is noticed like a call, but only in a pod that the gateway knows.
+    pub(crate) fn excuses_stop_of_work(&self, stop: &MemberStop, busy_since: Millis) -> bool {
+        self.excuses_stop(stop, busy_since.max(self.pods_stale_until))
     }
 
     /// Without its setting, Argo CD undoes each stop.

@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, VecDeque};
 use serde_json::{Value, json};
 use slimfaas_api_server_model::{ModelRequest, RequestVerb, managers_of, set_field};
 
-use crate::application::{BROKEN, Component, LAST_APPLIED};
+use crate::application::{BROKEN, CONSENT_ANNOTATION, Component, LAST_APPLIED};
 use crate::cluster::{ClusterClient, SimulatedCluster};
+use crate::situation::GroupSituation;
 use crate::timeline::{Millis, Timeline};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,6 +50,7 @@ enum OwnerAction {
 #[derive(Clone, Debug)]
 pub(crate) struct DeclaredState {
     pub(crate) tag: String,
+    pub(crate) has_consent: bool,
     /// `None` if the manifest leaves the field to its default.
     field: Option<u64>,
 }
@@ -56,6 +58,30 @@ pub(crate) struct DeclaredState {
 impl DeclaredState {
     pub(crate) fn replicas(&self) -> u64 {
         self.field.unwrap_or(1)
+    }
+
+    pub(crate) fn is_broken(&self) -> bool {
+        self.tag.ends_with(BROKEN)
+    }
+
+    /// Changes the first manifest of a component so that it leads to `situation`.
+    fn prepare(&mut self, component: Component, situation: GroupSituation) {
+        use Component::{Cache, Database, Worker};
+
+        match (situation, component) {
+            (GroupSituation::FailedRollout, Cache | Database | Worker) => self.tag.push_str(BROKEN),
+            (GroupSituation::PossibleCluster, Database) => {
+                self.field = Some(2);
+                self.has_consent = false;
+            }
+            (GroupSituation::UndoneStop, Cache) => {
+                self.field = Some(1);
+                self.has_consent = false;
+            }
+            // Argo CD would otherwise wake the group before the cache's turn to stop.
+            (GroupSituation::UndoneStop, _) => self.field = None,
+            _ => {}
+        }
     }
 }
 
@@ -82,6 +108,21 @@ impl DeployTool {
         )
     }
 
+    fn choose_for(situation: Option<GroupSituation>, time: &mut Timeline) -> Self {
+        loop {
+            let tool = Self::choose(time);
+            let undoes_stops = matches!(tool, Self::ArgoCd(_, ArgoSetting::None));
+            let fits = match situation {
+                Some(GroupSituation::UndoneStop) => undoes_stops,
+                Some(_) => !undoes_stops,
+                None => true,
+            };
+            if fits {
+                return tool;
+            }
+        }
+    }
+
     fn echoes(self) -> bool {
         matches!(self, Self::ArgoCd(_, ArgoSetting::Echoes))
     }
@@ -95,6 +136,9 @@ impl DeployTool {
         state: &DeclaredState,
     ) -> ModelRequest {
         let mut manifest = component.manifest(&state.tag, state.field);
+        if state.has_consent {
+            manifest["metadata"]["annotations"][CONSENT_ANNOTATION] = json!("true");
+        }
         if style == WriteStyle::ClientSide && self != Self::Helm3 {
             manifest["metadata"]["annotations"][LAST_APPLIED] = json!(manifest.to_string());
         }
@@ -130,12 +174,15 @@ impl ApplicationOwner {
     pub(crate) fn install(
         cluster: &mut SimulatedCluster,
         has_operators: bool,
+        situation: Option<GroupSituation>,
         time: &mut Timeline,
     ) -> Self {
         use Component::{Broker, Cache, Cluster, Database, Report, Scaler, Web, Worker};
 
-        let tool = DeployTool::choose(time);
-        let backends: &[_] = if has_operators {
+        let tool = DeployTool::choose_for(situation, time);
+        let backends: &[_] = if let Some(needed) = situation.and_then(GroupSituation::backends) {
+            needed
+        } else if has_operators {
             time.count("seeds with an operator");
             time.one_of(&[&[Cluster][..], &[Broker], &[Worker, Scaler]])
         } else {
@@ -157,10 +204,14 @@ impl ApplicationOwner {
                 Broker => usual,
                 _ => time.one_of(&[usual, usual, None]),
             };
-            let state = DeclaredState {
+            let mut state = DeclaredState {
                 tag: "v0".to_owned(),
+                has_consent: matches!(component, Cache | Database) && time.chance(0.5),
                 field,
             };
+            if let Some(situation) = situation {
+                state.prepare(component, situation);
+            }
 
             let mut request = tool.request(tool.choose_style(time), component, &state);
             if request.verb != RequestVerb::Apply {

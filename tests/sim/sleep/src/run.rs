@@ -1,5 +1,8 @@
 //! The phases of one seed: faults, a wake, a sleep, and the removal of the group or the gateway.
-//! Seeds with a calendar follow its periods and a hold instead of the first three.
+//! Seeds with a calendar follow its periods and a hold instead of the first three. Others reach one
+//! of the `situations`.
+
+mod situations;
 
 use std::collections::BTreeMap;
 
@@ -8,8 +11,10 @@ use tokio::runtime::Builder;
 
 use crate::application::{Component, NAMESPACE, namespace_key};
 use crate::calendar::{ClockChange, PHASE};
+use crate::days;
 use crate::invariants::{Checked, SleepViolation, declared, idle, leftovers};
 use crate::planted::SleepBug;
+use crate::situation::GroupSituation;
 use crate::timeline::Millis;
 use crate::world::{Disturbance, Removal, SleepWorld};
 
@@ -46,7 +51,7 @@ pub fn run(seed: u64, bug: Option<SleepBug>) -> SleepOutcome {
 
     runtime.block_on(async {
         let mut world = SleepWorld::new(seed, bug);
-        let violation = run_phases(&mut world).await.err();
+        let violation = run_phases(&mut world, seed).await.err();
         world
             .time
             .counts
@@ -59,13 +64,22 @@ pub fn run(seed: u64, bug: Option<SleepBug>) -> SleepOutcome {
     })
 }
 
-async fn run_phases(world: &mut SleepWorld) -> Checked {
+async fn run_phases(world: &mut SleepWorld, seed: u64) -> Checked {
+    if let Some(situation) = GroupSituation::of_seed(seed) {
+        return situations::follow(world, situation).await;
+    }
+
     let removal = world.time.one_of(&[
         Removal::GroupAnnotation,
         Removal::NamespaceLabel,
         Removal::Uninstall,
         Removal::UninstallWithoutGateways,
     ]);
+    if seed % 10 == 5 && !world.oracle.excuses_staying_up() {
+        days::follow(world).await?;
+        world.remove(removal);
+        return eventually(world, WAKE_TIMEOUT, check_removal).await;
+    }
     if let Some(change) = world.clock_change
         && !world.oracle.excuses_staying_up()
     {
@@ -138,10 +152,11 @@ async fn reach_and_keep(
 
 /// Disturbs at random times, and above all right after the steps of a stop or a start.
 async fn disturb_until(world: &mut SleepWorld, end: Millis) -> Checked {
-    use Disturbance::{Call, Change, FlakyRequests, LeaderCrash, StaleWatch};
+    use Disturbance::{Call, Change, FlakyRequests, LeaderCrash, StaleWatch, Work};
     const KINDS: &[Disturbance] = &[
         Call,
         Call,
+        Work,
         Change,
         Change,
         Change,
@@ -232,7 +247,7 @@ fn check_wake(world: &mut SleepWorld) -> Checked {
 }
 
 fn check_sleep(world: &mut SleepWorld) -> Checked {
-    idle::check(&world.owner, &world.cluster)
+    idle::check(&world.owner, &world.cluster, &world.oracle)
 }
 
 fn check_off(world: &mut SleepWorld) -> Checked {

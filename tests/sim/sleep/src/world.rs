@@ -7,23 +7,27 @@ use chrono::{DateTime, SecondsFormat};
 use serde_json::{Value, json};
 use slimfaas_api_server_model::ObjectKey;
 use slimfaas_config::Config;
-use slimfaas_platform::clock::{self, Instant};
+use slimfaas_platform::clock::{self, Instant, Tick};
 use tokio::task::JoinSet;
 
 use crate::application::{self, GROUP_ANNOTATION, NAMESPACE, NAMESPACE_LABEL, name_of};
 use crate::calendar::ClockChange;
-use crate::callers::{GroupCallers, RunningGateways};
+use crate::callers::{BusyPod, GroupCallers, RunningGateways};
+use crate::cluster::kubelet::is_ready;
 use crate::cluster::{ClusterClient, SimulatedCluster};
 use crate::gateway::{self, GatewayProcess};
-use crate::invariants::{Checked, in_use, overlap, violated};
+use crate::invariants::{Checked, busy, consent, in_use, missed_runs, overlap, violated};
 use crate::link::ApiLink;
 use crate::oracle::SleepOracle;
 use crate::owner::ApplicationOwner;
-use crate::planted::SleepBug;
+use crate::planted::{self, SleepBug};
+use crate::situation::GroupSituation;
 use crate::timeline::{Millis, PendingEvents, Timeline};
 
 /// The longest step. The gateways' timers may be this late, which spares most of their polls.
 const STEP_MAX: Millis = 500;
+/// The step while nothing is expected to happen. The leader still renews its Lease in time.
+const FAST_STEP: Millis = 10_000;
 /// The shortest step. In this time, the gateways run until all their tasks wait.
 const STEP_MIN: Millis = 3;
 /// The wall clock at the start, in Unix seconds.
@@ -33,6 +37,7 @@ const EPOCH: i64 = 1_800_000_000;
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Disturbance {
     Call,
+    Work,
     Change,
     StaleWatch,
     FlakyRequests,
@@ -59,6 +64,7 @@ pub(crate) struct SleepWorld {
     pub(crate) clock_change: Option<ClockChange>,
     bug: Option<SleepBug>,
     origin: Instant,
+    step_max: Millis,
     config: Arc<Config>,
     gateways: RunningGateways,
     /// The link of each gateway. The uninstaller shares the first.
@@ -85,7 +91,11 @@ impl SleepWorld {
         gateway::install(&mut cluster.api, gateways);
         application::create_fixed_objects(&mut cluster.api);
         let has_operators = seed.is_multiple_of(4);
-        let owner = ApplicationOwner::install(&mut cluster, has_operators, &mut time);
+        let situation = GroupSituation::of_seed(seed);
+        let owner = ApplicationOwner::install(&mut cluster, has_operators, situation, &mut time);
+        if bug == Some(SleepBug::ForgedConsent) {
+            planted::forge_consent(&mut cluster.api);
+        }
 
         let mut starts = PendingEvents::new();
         for ordinal in 0..gateways {
@@ -102,6 +112,7 @@ impl SleepWorld {
             clock_change,
             bug,
             origin,
+            step_max: STEP_MAX,
             config: Arc::new(gateway::config(has_operators)),
             gateways: RunningGateways::new(),
             links: (0..gateways).map(|_| ApiLink::new(bug)).collect(),
@@ -138,6 +149,23 @@ impl SleepWorld {
         Ok(())
     }
 
+    pub(crate) async fn run_for(&mut self, duration: Millis) -> Checked {
+        let end = self.time.now + duration;
+        while self.time.now < end {
+            self.step().await?;
+        }
+        Ok(())
+    }
+
+    /// Runs in long steps and without the owner, so that an hour is affordable.
+    pub(crate) async fn fast_forward(&mut self, duration: Millis) -> Checked {
+        self.owner.next_at = self.time.now + duration;
+        self.step_max = FAST_STEP;
+        let outcome = self.run_for(duration).await;
+        self.step_max = STEP_MAX;
+        outcome
+    }
+
     async fn advance_clock(&mut self) {
         let former = self.time.now;
         let own = [
@@ -147,7 +175,7 @@ impl SleepWorld {
         ];
         let events = self.links.iter().map(ApiLink::next_at).chain(own);
         self.time.now = events
-            .fold(former + STEP_MAX, Millis::min)
+            .fold(former + self.step_max, Millis::min)
             .max(former + STEP_MIN);
 
         let instant = self.origin + Duration::from_millis(self.time.now);
@@ -181,12 +209,15 @@ impl SleepWorld {
 
     fn check_writes(&mut self) -> Checked {
         for stop in std::mem::take(&mut self.cluster.stops) {
+            busy::check(&stop, &self.callers, &self.oracle, &mut self.time)?;
             in_use::check(&stop, &self.callers, &self.oracle, &mut self.time)?;
             self.oracle
                 .observe_stop(&stop, &self.cluster, &mut self.time);
         }
 
         for write in std::mem::take(&mut self.cluster.writes) {
+            consent::check(&write, &self.owner)?;
+            missed_runs::check(&write, &self.oracle, &self.time)?;
             self.oracle
                 .observe_write(&write, &self.cluster, &mut self.time);
 
@@ -218,6 +249,56 @@ impl SleepWorld {
         gateway.hold(until.timestamp());
     }
 
+    /// Makes a random ready pod busy, if there is one.
+    pub(crate) fn work_until(&mut self, until: Millis) {
+        let mut candidates = Vec::new();
+        for &component in self.owner.declared.keys() {
+            let pods = self.cluster.pods(component);
+            let ready = pods.iter().filter(|pod| is_ready(pod));
+            candidates.extend(ready.map(|pod| BusyPod {
+                component,
+                name: name_of(pod).to_owned(),
+                since: self.time.now,
+                until,
+            }));
+        }
+        if candidates.is_empty() {
+            return;
+        }
+
+        let pod = candidates.swap_remove(self.time.index_below(candidates.len()));
+        self.time
+            .note(format_args!("pod {} is busy until {until}", pod.name));
+        self.time.count("busy pods");
+        self.callers.busy_pods.push(pod);
+    }
+
+    /// Asks all gateways to stop the group, as `slimfaas sleep` does.
+    pub(crate) fn request_sleep(&mut self) {
+        self.time.note("request for sleep");
+        for gateway in self.gateways.values() {
+            let web = gateway.web().expect("the gateway has listed the group");
+            web.live.request_sleep(Tick::of(clock::now()));
+            gateway.wake.notify(&web);
+        }
+    }
+
+    /// Crashes all gateways, so that no peer remembers anything. They start within eight seconds.
+    pub(crate) fn restart_gateways(&mut self) {
+        self.time.note("all gateways crash");
+        self.time.count("restarts of all gateways");
+        self.stop_gateways();
+        if self.bug == Some(SleepBug::VolatileState) {
+            planted::lose_state(&mut self.cluster.api);
+        }
+
+        for ordinal in 0..self.links.len() {
+            let at = self.time.after(1_000..=8_000);
+            self.starts.add(at, ordinal);
+            self.oracle.faulty_until = self.oracle.faulty_until.max(at);
+        }
+    }
+
     fn disturb(&mut self, disturbance: Disturbance) {
         let time = &mut self.time;
         let until = time.mostly_within(8_000, 25_000);
@@ -225,6 +306,10 @@ impl SleepWorld {
 
         match disturbance {
             Disturbance::Call => return self.call_until(until),
+            Disturbance::Work => {
+                let until = time.after(5_000..=40_000);
+                return self.work_until(until);
+            }
             Disturbance::Change => return self.owner.act(&self.cluster, time),
             Disturbance::StaleWatch => {
                 let mut resources = vec!["pods", "deployments", "statefulsets", "namespaces"];
@@ -235,6 +320,9 @@ impl SleepWorld {
                 ));
                 time.count("stale watches");
                 self.links[ordinal].stall_watches(resource, until);
+                if resource == "pods" {
+                    self.oracle.pods_stale_until = self.oracle.pods_stale_until.max(until);
+                }
             }
             Disturbance::FlakyRequests => {
                 time.note(format_args!(

@@ -1,13 +1,18 @@
 //! The simulation finds planted bugs, and a seed reproduces its run.
 
-use slimfaas_sleep_sim::{SleepBug, run};
+use slimfaas_sleep_sim::{GroupSituation, SleepBug, run};
 
 /// Maximum number of seeds per bug; the search stops at the first violation.
 const SEEDS: u64 = 200;
 
 #[track_caller]
 fn check(bug: SleepBug, expected: &str) {
-    for seed in 1..=SEEDS {
+    check_in(None, bug, expected);
+}
+
+#[track_caller]
+fn check_in(situation: Option<GroupSituation>, bug: SleepBug, expected: &str) {
+    for seed in (1..=SEEDS).filter(|seed| GroupSituation::of_seed(*seed) == situation) {
         if let Some(violation) = run(seed, Some(bug)).violation {
             assert_eq!(violation.invariant, expected, "seed {seed}: {violation:?}");
             assert_eq!(
@@ -42,8 +47,82 @@ fn finds_a_cron_job_that_is_never_suspended() {
 }
 
 #[test]
+fn finds_a_wake_that_starts_a_missed_run() {
+    check(SleepBug::IgnoredSkips, "missed_runs");
+}
+
+#[test]
+fn finds_a_daily_job_that_does_not_wake_its_group() {
+    check(SleepBug::HiddenJobs, "daily_runs");
+}
+
+#[test]
 fn finds_a_record_that_outlives_its_group() {
     check(SleepBug::IgnoredDeletions, "leftovers");
+}
+
+#[test]
+fn finds_a_stop_of_a_busy_member() {
+    check_in(Some(GroupSituation::Busy), SleepBug::UnreportedWork, "busy");
+}
+
+#[test]
+fn finds_work_that_prevents_sleep_for_ever() {
+    check_in(Some(GroupSituation::Spinning), SleepBug::WorkAsUse, "busy");
+}
+
+#[test]
+fn finds_a_stop_of_a_cluster_without_consent() {
+    check_in(
+        Some(GroupSituation::PossibleCluster),
+        SleepBug::ForgedConsent,
+        "consent",
+    );
+}
+
+#[test]
+fn finds_a_stop_that_provokes_argo_cd_twice() {
+    check_in(
+        Some(GroupSituation::UndoneStop),
+        SleepBug::ForgedConsent,
+        "consent",
+    );
+}
+
+#[test]
+fn finds_a_restart_that_forgets_a_failed_rollout() {
+    check_in(
+        Some(GroupSituation::FailedRollout),
+        SleepBug::VolatileState,
+        "restart",
+    );
+}
+
+#[test]
+fn finds_a_restart_that_forgets_an_undone_stop() {
+    check_in(
+        Some(GroupSituation::UndoneStop),
+        SleepBug::VolatileState,
+        "restart",
+    );
+}
+
+#[test]
+fn finds_a_restart_that_forgets_a_hold() {
+    check_in(
+        Some(GroupSituation::Held),
+        SleepBug::VolatileState,
+        "restart",
+    );
+}
+
+#[test]
+fn finds_a_restart_that_forgets_a_request_for_sleep() {
+    check_in(
+        Some(GroupSituation::RequestedSleep),
+        SleepBug::VolatileState,
+        "restart",
+    );
 }
 
 #[test]

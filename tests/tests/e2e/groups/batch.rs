@@ -111,8 +111,8 @@ fn apply_cron_jobs(fixture: &Fixture) -> Result<()> {
     Ok(())
 }
 
-/// Returns a CronJob that is due once in four years, and whose Jobs never end.
-fn cron_job(name: &str, annotations: &Value) -> Value {
+/// Returns a CronJob that is due twice on each leap day, and whose Jobs never end.
+pub(super) fn cron_job(name: &str, annotations: &Value) -> Value {
     let container =
         json!({"name": "main", "image": "slimfaas-example:dev", "imagePullPolicy": "Never"});
     let template = json!({
@@ -123,7 +123,7 @@ fn cron_job(name: &str, annotations: &Value) -> Value {
     json!({
         "apiVersion": "batch/v1", "kind": "CronJob", "metadata": {"name": name},
         "spec": {
-            "schedule": "0 0 29 2 *", "suspend": false,
+            "schedule": "0,30 0 29 2 *", "suspend": false,
             "jobTemplate": {"spec": {"template": template}},
         },
     })

@@ -12,20 +12,20 @@ use crate::e2e::cluster::{TIMEOUT, wait};
 use crate::e2e::pods::is_stopped;
 
 pub(super) fn an_empty_dir_keeps_its_rows(app: &Application<'_>) -> Result<()> {
-    stays_up_until_disposable(app, |spec| {
+    stays_up_until_consent(app, |spec| {
         spec["volumeClaimTemplates"] = json!([]);
         spec["template"]["spec"]["volumes"] = json!([{"name": "data", "emptyDir": {}}]);
     })
 }
 
 pub(super) fn a_claim_that_scaling_deletes_keeps_its_rows(app: &Application<'_>) -> Result<()> {
-    stays_up_until_disposable(app, |spec| {
+    stays_up_until_consent(app, |spec| {
         spec["persistentVolumeClaimRetentionPolicy"] = json!({"whenScaled": "Delete"});
     })
 }
 
 /// `edit` changes the spec of PostgreSQL's StatefulSet.
-fn stays_up_until_disposable(app: &Application<'_>, edit: fn(&mut Value)) -> Result<()> {
+fn stays_up_until_consent(app: &Application<'_>, edit: fn(&mut Value)) -> Result<()> {
     let mut postgres = objects(POSTGRES)?;
     let set = postgres
         .iter_mut()
@@ -56,7 +56,7 @@ fn stays_up_until_disposable(app: &Application<'_>, edit: fn(&mut Value)) -> Res
         "the database was replaced"
     );
 
-    let metadata = json!({"annotations": {"SlimFaas/Disposable": "true"}});
+    let metadata = json!({"annotations": {"SlimFaas/SafeToStop": "true"}});
     let patch = json!({"spec": {"template": {"metadata": metadata}}}).to_string();
     app.fixture
         .kubectl(&["patch", "statefulset/postgres", "--patch", &patch])?;

@@ -55,7 +55,7 @@ pub(super) fn kubectl_loses_nothing_and_has_the_last_word(app: &Application<'_>)
     let mut exported: Value = serde_json::from_str(&app.fixture.kubectl(&export)?)?;
     for object in exported["items"].as_array_mut().context("a List")? {
         let name = object["metadata"]["name"].take();
-        let annotations = json!({"SlimFaas/Disposable": "true"});
+        let annotations = json!({"SlimFaas/SafeToStop": "true"});
         object["metadata"] = json!({"name": name, "annotations": annotations});
     }
     kubectl(app, "replace", &exported.to_string())?;

@@ -13,7 +13,7 @@ use crate::e2e::cluster::{TIMEOUT, wait};
 const BY_HAND: &str = "SLIMFAAS_STARTS_BY_HAND";
 
 /// The servers of `peer.sh` have no data.
-const DISPOSABLE: &str = "SlimFaas/Disposable=true";
+const SAFE_TO_STOP: &str = "SlimFaas/SafeToStop=true";
 
 /// The driver gives up on a held connection after 5 s, so the web tier exits twice during the delay
 /// of PostgreSQL's probe.
@@ -38,7 +38,7 @@ pub(super) fn a_pod_may_ask_its_own_service(app: &Application<'_>) -> Result<()>
     app.deploy(&[include_str!("manifests/peer.yaml")])?;
     time_start_by_hand(app, || ping(app, "redis"))?;
 
-    app.annotate(&[DISPOSABLE])?;
+    app.annotate(&[SAFE_TO_STOP])?;
     app.form_group(IDLE)?;
     app.wait_asleep()?;
     time_wake(app, || ping(app, "redis"))
@@ -46,7 +46,7 @@ pub(super) fn a_pod_may_ask_its_own_service(app: &Application<'_>) -> Result<()>
 
 pub(super) fn circular_callers_sleep(app: &Application<'_>) -> Result<()> {
     app.deploy(&[include_str!("manifests/circular.yaml")])?;
-    app.annotate(&[DISPOSABLE])?;
+    app.annotate(&[SAFE_TO_STOP])?;
     app.form_group(IDLE)?;
     app.wait_asleep()
 }
@@ -71,7 +71,7 @@ pub(super) fn a_failed_release_wakes_and_keeps_what_it_calls(app: &Application<'
         app.ready_pod("needed")?;
         app.ready_pod("unrelated").map(Some)
     })?;
-    app.annotate(&[DISPOSABLE])?;
+    app.annotate(&[SAFE_TO_STOP])?;
     app.form_group(IDLE)?;
     wait_without_pods(app, "app!=stuck")?;
 

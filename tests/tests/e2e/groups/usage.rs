@@ -13,7 +13,7 @@ use slimfaas_tests::wait::Wait;
 use super::application::{Application, IDLE};
 use crate::e2e::cluster::{TIMEOUT, wait};
 
-const WEB: &str = include_str!("manifests/sessions.yaml");
+pub(super) const WEB: &str = include_str!("manifests/sessions.yaml");
 const SCRAPE: &str =
     "GET /metrics HTTP/1.1\r\nhost: web\r\nx-prometheus-scrape-timeout-seconds: 9\r\n\r\n";
 const CHECK_INTERVAL: Duration = Duration::from_millis(1500);
@@ -124,7 +124,7 @@ fn outlasts_three_timeouts(app: &Application<'_>, caller: &str) -> Result<()> {
     app.form_group(TIMEOUT)
 }
 
-fn wait_explained(app: &Application<'_>, text: &str) -> Result<()> {
+pub(super) fn wait_explained(app: &Application<'_>, text: &str) -> Result<()> {
     let member = format!("web.{}", app.fixture.namespace);
     wait(&format!("why says {text:?}"), TIMEOUT, || {
         let why = app.installation.slimfaas(&["why", &member])?;

@@ -189,12 +189,12 @@ fn job_pod() -> Value {
     spec
 }
 
-/// Returns a CronJob that is due once in four years.
+/// Returns a CronJob that is due twice on each leap day.
 fn cron_job(name: &str, pod: &Value) -> Value {
     json!({
         "apiVersion": "batch/v1", "kind": "CronJob",
         "metadata": {"name": name},
-        "spec": {"schedule": "0 0 29 2 *", "jobTemplate": {"spec": {"template": {"spec": pod}}}},
+        "spec": {"schedule": "0,30 0 29 2 *", "jobTemplate": {"spec": {"template": {"spec": pod}}}},
     })
 }
 

@@ -29,6 +29,7 @@ create Events with the reason `RestoreLimited`:
 
 resume a CronJob or an operator's resource that a gateway has stopped:
   - PATCH batch/cronjobs/asleep: {spec: {suspend: false}}
+  - PATCH batch/cronjobs/asleep/status: {status: {lastScheduleTime: "2026-01-01T00:00:00Z"}}
   - PATCH batch/cronjobs/asleep: {metadata: {managedFields: [{}]}}
   - PATCH postgresql.cnpg.io/clusters/asleep: {metadata: {annotations: {cnpg.io/hibernation: null}}}
   - PATCH postgresql.cnpg.io/clusters/asleep: {metadata: {annotations: {cnpg.io/hibernation: "off"}}}
@@ -49,6 +50,7 @@ scale workloads to any number, and start a former version of a Deployment:
 stop and resume any CronJob or operator's resource:
   - PATCH batch/cronjobs/awake: {spec: {suspend: true}}
   - PATCH batch/cronjobs/paused: {spec: {suspend: false}}
+  - PATCH batch/cronjobs/paused/status: {status: {lastScheduleTime: "2026-01-01T00:00:00Z"}}
   - PATCH batch/cronjobs/paused: {metadata: {managedFields: [{}]}}
   - PATCH postgresql.cnpg.io/clusters/awake: {metadata: {annotations: {cnpg.io/hibernation: "on"}}}
   - PATCH postgresql.cnpg.io/clusters/paused: {metadata: {annotations: {cnpg.io/hibernation: null}}}
@@ -128,6 +130,9 @@ change the images, labels, owners or other fields of pods, CronJobs and operator
   - PATCH batch/cronjobs/asleep: {spec: {suspend: false, concurrencyPolicy: Replace}}
   - PATCH batch/cronjobs/asleep: {metadata: {annotations: {SlimFaas/Job: "true"}}}
   - PATCH batch/cronjobs/asleep: {metadata: {ownerReferences: [{apiVersion: v1, kind: Pod, name: gone, uid: gone}]}}
+  - PATCH batch/cronjobs/awake/status: {status: {lastScheduleTime: "2026-01-01T00:00:00Z"}}
+  - PATCH batch/cronjobs/asleep/status: {status: {lastSuccessfulTime: "2026-01-01T00:00:00Z"}}
+  - PATCH batch/cronjobs/asleep/status: {metadata: {annotations: {SlimFaas/Job: "true"}}}
   - PATCH postgresql.cnpg.io/clusters/asleep: {spec: {imageName: evil}}
   - PATCH postgresql.cnpg.io/clusters/asleep: {status: {image: evil}}
   - PATCH batch/jobs/run: {spec: {template: {metadata: {labels: {app.kubernetes.io/name: slimfaas}}}}}

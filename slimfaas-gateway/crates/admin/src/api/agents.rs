@@ -82,16 +82,24 @@ fn record_connections(api: &Api, view: &View, mut connections: PodConnections, n
         caller.is_some_and(|caller| caller.spec.group == function.spec.group)
     });
 
-    let last_use = function
-        .live
-        .direct
-        .report(connections, &function.pods, now);
+    let traffic = &function.live.direct;
+    let pod = function
+        .pods
+        .iter()
+        .find(|pod| *pod.name == *connections.pod);
+    let previous_work = traffic.work(pod, now);
+    let last_use = traffic.report(connections, &function.pods, now);
     if let Some(at) = last_use {
         api.wake.called(function, at);
     }
 
+    // New work cancels a stop that is under way.
+    if traffic.work(pod, now) != previous_work {
+        api.scaler.notify(function);
+    }
+
     // A new caller may change the grace period of a stop that is under way.
-    if function.spec.group.is_some() && function.live.direct.remember_members(&function.pods) {
+    if function.spec.group.is_some() && traffic.remember_members(&function.pods) {
         api.scaler.notify(function);
     }
 }

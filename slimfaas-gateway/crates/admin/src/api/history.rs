@@ -15,7 +15,7 @@ use slimfaas_scaler::{dependency_problems, explain, gitops};
 use super::access;
 use super::message::json;
 use super::state::Api;
-use crate::history::views;
+use crate::history::{use_advice, views};
 
 /// Returns the history of a function to a caller that is already authorized.
 pub(super) fn handle(
@@ -47,6 +47,9 @@ fn describe(api: &Api, function: &Function, group: Option<GroupOverview>) -> Fun
             .map(|(_, problem)| problem)
             .collect();
 
+    let mut advice = gitops::advice(function.workload.gitops);
+    advice.extend(use_advice::advise(function));
+
     FunctionHistory {
         name: id.name.to_string(),
         namespace: id.namespace.to_string(),
@@ -58,7 +61,7 @@ fn describe(api: &Api, function: &Function, group: Option<GroupOverview>) -> Fun
         demand: history.demand(id).map(|demand| explain::demanded(&demand)),
         triggers: function.live.triggers().triggers.clone(),
         dependency_problems,
-        advice: gitops::advice(function.workload.gitops),
+        advice,
         protection: function.live.protection.status(),
         denied: function.live.protection.denied(now_ms),
         steps: views::last_hour(&history.steps(id), now_ms),

@@ -8,7 +8,7 @@ use slimfaas_proxy::body::Body;
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_proxy::router::{allow, own_path};
 use slimfaas_proxy::{ApiFailure, ApiRequest, GatewayApi};
-use slimfaas_registry::view::View;
+use slimfaas_registry::view::{Function, View};
 
 use super::assets::DashboardFile;
 use super::calls::CallRoute;
@@ -209,6 +209,13 @@ impl GatewayApi for Api {
             }
             Ok::<_, ApiFailure>(response)
         })
+    }
+
+    fn hold_for_visitor<'a>(
+        &'a self,
+        function: &'a Function,
+    ) -> LocalBoxFuture<'a, Result<(), Rejection>> {
+        Box::pin(wake::for_visitor(self, function))
     }
 
     fn is_same_origin_only(&self, path: &str) -> bool {

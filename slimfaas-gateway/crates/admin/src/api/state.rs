@@ -1,8 +1,10 @@
 //! The state that route handlers share, and their access to the store.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use slimfaas_config::Config;
 use slimfaas_coordination::SleepRequests;
 use slimfaas_dispatch::jobs::handle::Jobs;
@@ -12,7 +14,7 @@ use slimfaas_model::id::RequestId;
 use slimfaas_model::queue::request::BodyFile;
 use slimfaas_orchestrator::Orchestrator;
 use slimfaas_orchestrator::logs::{self, LogReader};
-use slimfaas_platform::clock::{self, Tick};
+use slimfaas_platform::clock::{self, Instant, Tick};
 use slimfaas_platform::metrics::Instruments;
 use slimfaas_platform::readiness::Readiness;
 use slimfaas_proxy::body::Body;
@@ -62,6 +64,8 @@ pub struct Api {
     pub scaler: WakeHandle,
     /// Passes an operator's sleep requests to all gateways.
     pub sleep_requests: SleepRequests,
+    /// Limits the holds that visitors store.
+    pub click_limit: ClickLimit,
     /// The replicated store, if this gateway has one.
     pub store: Option<Store>,
     /// The status and the backups of the store, if this gateway has one.
@@ -99,6 +103,28 @@ impl Api {
             Err(Missing::Nowhere) => Ok(None),
             Err(_transient) => Err(Rejection::QueueUnavailable),
         }
+    }
+}
+
+/// Limits the writes that the wake button causes, since it needs no login and a write may keep
+/// failing. The limit is per namespace, because tenants can multiply functions.
+#[derive(Default)]
+pub struct ClickLimit {
+    last_writes: Mutex<BTreeMap<Arc<str>, Instant>>,
+}
+
+impl ClickLimit {
+    /// Minimum time between two writes for one namespace.
+    pub(super) const INTERVAL: Duration = Duration::from_secs(1);
+
+    pub(super) fn admit(&self, namespace: &str, now: Instant) -> bool {
+        let mut last_writes = self.last_writes.lock();
+        last_writes.retain(|_, written_at| now < *written_at + Self::INTERVAL);
+        if last_writes.contains_key(namespace) {
+            return false;
+        }
+        last_writes.insert(namespace.into(), now);
+        true
     }
 }
 
@@ -142,4 +168,23 @@ pub fn job_log_readers(instruments: &Instruments) -> Arc<Budget<FunctionId, Revo
     let for_metrics = Arc::clone(&readers);
     instruments.budget("job_log_readers", move || for_metrics.state());
     readers
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_flood_of_clicks_writes_once_a_second_and_delays_no_other_namespace() {
+        let limit = ClickLimit::default();
+        let start = clock::now();
+        let at = |millis| start + Duration::from_millis(millis);
+
+        let writes = (0..3000).filter(|&millis| limit.admit("evil", at(millis)));
+        assert_eq!(writes.collect::<Vec<_>>(), [0, 1000, 2000]);
+        assert!(limit.admit("shop", at(2999)));
+
+        assert!(limit.admit("blog", at(4000)));
+        assert_eq!(limit.last_writes.lock().len(), 1);
+    }
 }

@@ -7,6 +7,7 @@ use http::{Response, StatusCode};
 use slimfaas_api::group::SleepAccepted;
 use slimfaas_coordination::SleepAction;
 use slimfaas_model::access::caller::Access;
+use slimfaas_model::keep_up::KeepUpSetting;
 use slimfaas_model::plan::ScaleToZero;
 use slimfaas_model::scaling::schedule::WakeMode;
 use slimfaas_model::scaling::wish::{HOLD_DURATION_MAX, WishVerb};
@@ -17,16 +18,18 @@ use slimfaas_platform::clock;
 use slimfaas_proxy::ApiRequest;
 use slimfaas_proxy::body::Body;
 use slimfaas_proxy::rejection::Rejection;
+use slimfaas_registry::decision::Reason;
 use slimfaas_registry::view::Function;
+use slimfaas_scaler::explain::because;
 
 use super::access;
 use super::message::{json_with_status, no_content, parameter, problem};
-use super::state::Api;
+use super::state::{Api, ClickLimit};
 
 /// The query parameter with the duration of a hold.
 const HOLD_SECONDS: &str = "holdSeconds";
 
-/// The hold of a wake that names none during an `Off` period, in which use keeps nothing awake.
+/// The hold of a wake that names none during `Off` or `OnClick`, when use keeps nothing awake.
 const OFF_PERIOD_HOLD: Duration = Duration::from_hours(1);
 
 /// Maximum wait for the watch to show a hold that is stored.
@@ -138,6 +141,31 @@ pub(super) async fn as_administrator(
     })
 }
 
+/// Sets the hold of the waiting page's button. A press never prolongs or replaces a hold.
+pub(super) async fn for_visitor(api: &Api, function: &Function) -> Result<(), Rejection> {
+    if function.spec.pause == Some(Pause::Stopped) {
+        return Err(Rejection::Paused);
+    }
+
+    let id = &function.id;
+    let deadline = clock::now() + DECISION_TIMEOUT;
+    while function.live.decision().awaits_click() && clock::now() < deadline {
+        if api.click_limit.admit(&id.namespace, clock::now()) {
+            let members = api.registry.view().with_group(id);
+            return wake_members(api, &members, None).await.map_err(|error| {
+                tracing::warn!(%error, function = %id, "failed to wake for a visitor; it stays off");
+                Rejection::ScheduledOff
+            });
+        }
+        tokio::time::sleep(ClickLimit::INTERVAL).await;
+    }
+
+    if function.live.decision().is_off() {
+        return Err(Rejection::ScheduledOff);
+    }
+    Ok(())
+}
+
 pub(super) async fn sleep(
     api: &Api,
     subject: ScaleSubject<'_>,
@@ -191,7 +219,7 @@ async fn wake_members(
     let member = wakeable_member(members)?;
 
     let hold = match hold {
-        None if mode_of(member) == WakeMode::Off => Some(OFF_PERIOD_HOLD),
+        None if mode_of(member).is_off() => Some(OFF_PERIOD_HOLD),
         hold => hold,
     };
     if let Some(time) = hold {
@@ -260,34 +288,18 @@ fn sleep_refusal(members: &[Arc<Function>]) -> Option<String> {
         return Some(RESTORE_NOTICE.to_owned());
     }
 
-    // One paused member keeps its whole group up.
-    if let Some(paused) = members
-        .iter()
-        .find(|member| member.spec.pause == Some(Pause::Up))
-    {
-        let name = &paused.id.name;
-        return Some(format!(
-            "{name} stays up: SlimFaas/Paused is Up; remove the annotation"
-        ));
+    // These reasons of one member keep its whole group up.
+    for member in members.iter().filter(|member| !member.is_kept_stopped()) {
+        let reason = match member.live.decision().keep_up.as_use() {
+            // The request has ended the hold, although the decision may not show that yet.
+            Some(setting) if setting != KeepUpSetting::Hold => Reason::KeptUp(setting),
+            _ if member.plan.sleep.keeps_group_up => Reason::ServiceMesh,
+            _ => continue,
+        };
+        let cause = because(&reason, &member.spec);
+        return Some(format!("{} stays up: {cause}", member.id.name));
     }
-    if let Some(meshed) = members
-        .iter()
-        .find(|member| member.plan.sleep.keeps_group_up && !member.is_kept_stopped())
-    {
-        let name = &meshed.id.name;
-        return Some(format!(
-            "{name} stays up with its group: a service mesh carries its connections"
-        ));
-    }
-    if let Some(scheduled) = members
-        .iter()
-        .find(|member| mode_of(member) == WakeMode::Awake)
-    {
-        let name = &scheduled.id.name;
-        return Some(format!(
-            "{name} stays up: SlimFaas/Schedule keeps it awake at this time"
-        ));
-    }
+
     if members
         .iter()
         .any(|member| sleep_obstacle(member).is_none())
@@ -309,8 +321,7 @@ fn sleep_obstacle(function: &Function) -> Option<&'static str> {
         return None;
     }
 
-    let scheduled_min = function.live.decision().scheduled_min;
-    if scheduled_min.unwrap_or(function.spec.replicas_min) > 0 {
+    if function.live.decision().keep_up.replicas > 0 {
         return Some("it has a minimum of replicas; see SlimFaas/ReplicasMin");
     }
     match function.plan.sleep.scale_to_zero {

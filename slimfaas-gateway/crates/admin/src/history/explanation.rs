@@ -89,6 +89,7 @@ impl History {
             last_call: last_call(calls.last_call, last_caller.as_deref(), Tick::of(now)),
             frozen: can_freeze.then(|| function.frozen_pods()),
             in_flight: calls.in_flight,
+            gateway_use: function.live.examples.overall(),
             waiting: calls.waiting,
             direct,
             stop_blocker: function.services.stop_blocker.as_ref(),

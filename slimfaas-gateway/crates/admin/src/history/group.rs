@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use slimfaas_api::group::{GroupOverview, GroupSummary, MemberOverview, MemberUse};
+use slimfaas_model::keep_up::KeepUpSetting;
 use slimfaas_model::scaling::group::GroupPhase;
-use slimfaas_model::scaling::schedule::{CalendarState, WakeMode};
+use slimfaas_model::scaling::schedule::CalendarState;
 use slimfaas_model::scaling::workload::{RESTORE_NOTICE, Rollout};
 use slimfaas_model::spec::Pause;
 use slimfaas_model::status::FunctionState;
@@ -20,8 +21,8 @@ use slimfaas_scaler::preview::{OUTBOUND_WORK_ADVICE, may_have_outbound_work};
 
 use super::History;
 use super::explanation::{caller_at, long_drain_left};
-use super::last_wake;
 use super::sleep_time::{DAY_SECS, SleepTime};
+use super::{last_wake, use_advice};
 
 /// Maximum number of members that one sentence names.
 const NAMES_MAX: usize = 4;
@@ -81,7 +82,7 @@ impl History {
                 .sum(),
             hours_slept: self.hours_slept(members),
             saved_requests: members.iter().map(|member| member.saved_requests()).sum(),
-            advice: advice(members),
+            advice: advice(members, use_advice::advise),
             members: overviews,
             last_wake: last_wake::of_members(members),
             woken_by: last_wake::waking_request(members),
@@ -98,7 +99,11 @@ impl History {
             .collect();
         let overviews = member_overviews(members, &explanations);
         if members.first()?.spec.group.is_none() {
-            return serde_json::to_string_pretty(overviews.first()?).ok();
+            let mut overview = overviews.into_iter().next()?;
+            if let Some(advice) = self.published_advice(members.first()?) {
+                overview.reason += &format!(" {advice}");
+            }
+            return serde_json::to_string_pretty(&overview).ok();
         }
 
         let mut group = self.explain_group(members)?;
@@ -117,7 +122,7 @@ impl History {
             phase: group.phase,
             state: group.state,
             members: overviews,
-            advice: group.advice,
+            advice: advice(members, |member| self.published_advice(member)),
         };
         serde_json::to_string_pretty(&summary).ok()
     }
@@ -143,8 +148,9 @@ impl History {
     }
 }
 
-fn advice(members: &[Arc<Function>]) -> Vec<String> {
+fn advice(members: &[Arc<Function>], of_use: impl Fn(&Function) -> Option<String>) -> Vec<String> {
     let mut advice = gitops::advice(members.iter().filter_map(|member| member.workload.gitops));
+    advice.extend(members.iter().filter_map(|member| of_use(member)));
 
     let uncalled: Vec<_> = members
         .iter()
@@ -210,7 +216,7 @@ fn state(phase: GroupPhase, members: &[MemberOverview], outlook: &GroupOutlook) 
 
 fn kept_up_by(decision: &GroupDecision, members: &[Arc<Function>]) -> Option<MemberUse> {
     let decided = decision.kept_up_by.as_ref()?;
-    if matches!(decided.reason, Reason::Held | Reason::ScheduledAwake) {
+    if let Reason::KeptUp(KeepUpSetting::Hold | KeepUpSetting::AwakePeriod) = decided.reason {
         // These reasons belong to no single member.
         return None;
     }
@@ -241,7 +247,7 @@ fn kept_up_by(decision: &GroupDecision, members: &[Arc<Function>]) -> Option<Mem
 }
 
 fn present_use(member: &Function) -> Option<Reason> {
-    if member.is_kept_stopped() || member.live.decision().calendar.mode == WakeMode::Off {
+    if member.is_kept_stopped() || member.live.decision().calendar.mode.is_off() {
         return None;
     }
 
@@ -276,7 +282,7 @@ fn use_by_callers(member: &Function, reason: &Reason) -> MemberUse {
 /// Returns whether a member keeps the inactivity timeout of its group from running.
 fn stops_clock(member: &Function) -> bool {
     present_use(member).is_some()
-        || member.spec.pause == Some(Pause::Up)
+        || member.live.decision().keep_up.as_use().is_some()
         || member.plan.sleep.keeps_group_up
         || member.workload.rollout == Rollout::Unfinished
 }
@@ -406,7 +412,7 @@ fn describe_awake(group: &GroupOverview, outlook: &GroupOutlook) -> String {
         return format!("{cause} Sleeps as soon as it is unused, at an operator's request.");
     }
     match outlook.sleeps_in {
-        Some(left) if outlook.calendar.mode == WakeMode::Off => {
+        Some(left) if outlook.calendar.mode.is_off() => {
             format!("{cause} Sleeps in {}.", span(left))
         }
         Some(left) => format!("{cause} Sleeps in {} unless called.", span(left)),
@@ -437,7 +443,7 @@ fn describe_asleep(outlook: &GroupOutlook) -> String {
         Some(names) => format!(" Still up: {names}."),
         None => String::new(),
     };
-    if outlook.calendar.mode == WakeMode::Off {
+    if outlook.calendar.mode.is_off() {
         return format!("{begin}{still_up}");
     }
     format!("{begin} Wakes on the next request.{still_up}")
@@ -483,6 +489,7 @@ fn join_names(names: &[String]) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use slimfaas_model::example::{UseExample, UseState};
     use slimfaas_model::function::{FunctionId, WorkloadKind};
     use slimfaas_model::resources::{FunctionResources, Resources};
     use slimfaas_model::scaling::workload::{RecordedSleep, WorkloadState};
@@ -546,7 +553,7 @@ mod tests {
             phase,
             kept_up_by: Some(MemberReason {
                 member: id("web"),
-                reason: Reason::Schedule,
+                reason: Reason::KeptUp(KeepUpSetting::WakeUp),
             }),
             awaited: awaited.iter().copied().map(id).collect(),
         };
@@ -665,5 +672,34 @@ mod tests {
         assert!(partly.reason.ends_with("Still up: Cluster pg."));
         assert_eq!(partly.displayed_phase(), GroupPhase::Idle);
         assert_eq!(wholly.displayed_phase(), GroupPhase::Asleep);
+    }
+
+    #[test]
+    fn a_status_names_a_use_without_changing_at_each_call() {
+        let registry = Registry::new("slimfaas");
+        registry.put(FunctionReport {
+            spec: Arc::default(),
+            ..member("web")
+        });
+        let members = registry.view().with_group(&id("web"));
+        let history = History::new(&registry, None, usize::MAX);
+
+        for (request, is_renewal, shown) in [
+            ("GET /a", false, "GET /a"),
+            ("GET /b", false, "GET /a"),
+            ("GET /b", true, "GET /b"),
+        ] {
+            let example = UseExample::new(UseState::Open, 1, request, "bank/web");
+            members[0].live.examples.report_peers(Some(example));
+            history.publish_uses(is_renewal);
+
+            let status = history.summarize(&members).unwrap();
+            assert!(
+                status.contains(shown) && !status.contains("bank"),
+                "{status}"
+            );
+            let is_written = history.take_changed_namespaces().contains("staging");
+            assert_eq!(is_written, request == shown);
+        }
     }
 }

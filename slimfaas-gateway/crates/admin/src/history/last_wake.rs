@@ -94,6 +94,10 @@ fn advice(step: WakeStep, time: Duration) -> Option<&'static str> {
             LONG_WAIT,
             "Lower periodSeconds and initialDelaySeconds of its probes, including sidecars'.",
         ),
+        WakeStep::Majority => (
+            LONG_WAIT,
+            "Its pods start in turn. Lower minReadySeconds, or use podManagementPolicy: Parallel.",
+        ),
         WakeStep::Routing => (LONG_WAIT, "Check that the agent of every node is running."),
     };
     (time >= threshold).then_some(text)

@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use slimfaas_api::history::{HistoryEntry, HistoryKind};
 use slimfaas_model::failure::{FailureSeverity, StartFailure};
-use slimfaas_model::scaling::workload::TemplateHistory;
+use slimfaas_model::scaling::workload::Rollout;
 use slimfaas_model::spec::FunctionSpec;
 use slimfaas_orchestrator::ScaleError;
 use slimfaas_platform::clock::Instant;
@@ -130,6 +130,9 @@ pub(super) struct FunctionRecord {
     /// The current reason why pods cannot be frozen, which is already recorded.
     #[serde(skip)]
     freeze_blocker: Option<String>,
+    /// The suspended CronJobs whose first missed run is already recorded.
+    #[serde(skip)]
+    skipped_cron_jobs: Vec<Arc<str>>,
 }
 
 /// Last observed state of the queue.
@@ -158,7 +161,8 @@ pub(super) struct ScalerObservation {
     /// Whether a requested replica is missing, or a pod is not ready.
     lacks_replicas: bool,
     is_serving: bool,
-    history: TemplateHistory,
+    rollout: Rollout,
+    has_fallback: bool,
     /// Time at which a replica was last seen starting, in Unix milliseconds.
     pub(super) starting_at: Option<u64>,
     /// The latest `starting_at` of all other functions, if this one is in a crash loop.
@@ -273,6 +277,7 @@ impl FunctionRecord {
         self.push_step(current.step(now));
         self.observation = Some(current);
         self.record_freeze_blocker(function, now);
+        self.record_skipped_runs(&function.workload.skipped_cron_jobs, now);
         self.import_cold_start(function);
     }
 
@@ -334,6 +339,15 @@ impl FunctionRecord {
             self.add(now, HistoryKind::Replica, "Not frozen", blocker.clone());
         }
         self.freeze_blocker = blocker;
+    }
+
+    /// Adds one entry for each suspension, so that a frequent CronJob does not flood the history.
+    fn record_skipped_runs(&mut self, cron_jobs: &[Arc<str>], now: u64) {
+        let recorded = std::mem::replace(&mut self.skipped_cron_jobs, cron_jobs.to_vec());
+        for name in cron_jobs.iter().filter(|name| !recorded.contains(name)) {
+            let text = format!("Skipping runs of the CronJob {name}");
+            self.add(now, HistoryKind::Job, &text, None);
+        }
     }
 
     /// Records that the orchestrator rejected a scale request.
@@ -680,7 +694,8 @@ impl ScalerObservation {
             scale_cause: ScaleCause::Rules,
             refusal: None,
             is_serving: function.is_serving,
-            history: function.workload.history,
+            rollout: function.workload.rollout,
+            has_fallback: function.workload.has_fallback,
             starting_at: None,
             others_starting_at: None,
             lacks_replicas: ready < requested || is_starting,
@@ -731,16 +746,15 @@ impl ScalerObservation {
         let Some(failure) = &self.failure else {
             return false;
         };
-        match self.history {
-            TemplateHistory::NeverReady => false,
-            TemplateHistory::ReadyBefore => {
-                failure.cause.severity == FailureSeverity::CrashLoop
-                    && self
-                        .others_starting_at
-                        .is_some_and(|at| at + CRASH_DELAY_MS >= failure.since)
-            }
-            TemplateHistory::HasFallback => self.requested > 0,
+        if self.has_fallback {
+            return self.requested > 0;
         }
+
+        self.rollout == Rollout::Complete
+            && failure.cause.severity == FailureSeverity::CrashLoop
+            && self
+                .others_starting_at
+                .is_some_and(|at| at + CRASH_DELAY_MS >= failure.since)
     }
 
     /// Returns since when the function neither serves nor can start.
@@ -773,10 +787,7 @@ impl ScalerObservation {
         }
 
         // Likewise, the leader may have granted a request for sleep a moment earlier.
-        let idle_replicas = self
-            .decision
-            .scheduled_min
-            .unwrap_or(self.spec.replicas_min);
+        let idle_replicas = self.decision.keep_up.replicas;
         if current.is_sleep_requested && to == idle_replicas {
             return Some(Reason::SleepRequested);
         }

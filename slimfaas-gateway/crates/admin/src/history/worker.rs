@@ -31,10 +31,13 @@ const QUEUE_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between checks for functions that need attention.
 const TICK: Duration = Duration::from_secs(1);
 
+/// Ticks between updates of the uses that statuses show.
+const PUBLISH_TICKS: u32 = 15;
+
 /// Ticks between sweeps: one minute.
 const SWEEP_TICKS: u32 = 60;
 
-/// Ticks between saves: five minutes.
+/// Ticks between saves, and between renewals of those uses: five minutes.
 const SAVE_TICKS: u32 = 300;
 
 /// Maximum wait for the file to be read or written, as the disk may hang.
@@ -95,6 +98,9 @@ impl History {
             self.update_protection(orchestrator);
         }
 
+        if tick_count.is_multiple_of(PUBLISH_TICKS) {
+            self.publish_uses(tick_count.is_multiple_of(SAVE_TICKS));
+        }
         if tick_count.is_multiple_of(SWEEP_TICKS) {
             self.sweep();
         }

@@ -22,7 +22,7 @@ use slimfaas_model::function::WorkloadKind;
 use slimfaas_model::monitor::MonitorRules;
 use slimfaas_model::net::network::IpNetwork;
 use slimfaas_model::plan::{
-    BoundService, FreezeConflict, FunctionPlan, Mesh, PlanInput, PodPorts, PodTraits,
+    BoundService, ClaimRisk, FreezeConflict, FunctionPlan, Mesh, PlanInput, PodPorts, PodTraits,
     ServiceBinding, WorkloadLifecycle, WorkloadTraits,
 };
 use slimfaas_model::scaling::group::GroupId;
@@ -114,6 +114,8 @@ pub(crate) struct PodAccess {
     pub(crate) monitors: MonitorRules,
     /// The longest timeout of the pod's exec probes.
     pub(crate) probe_timeout: Duration,
+    /// A container has a `postStart` command, which the kernel cannot tell from `kubectl exec`.
+    pub(crate) has_start_hook: bool,
     /// Ports that every caller may connect to.
     pub(crate) open_ports: Vec<u16>,
     /// Ports that serve metrics.
@@ -149,6 +151,7 @@ impl PodAccess {
             passive_networks: function.passive_networks.clone(),
             monitors: function.web.monitors.clone(),
             probe_timeout: local.probe_timeout,
+            has_start_hook: local.has_start_hook,
             open_ports: open_ports.collect(),
             scrape_ports: local.scrape_ports.clone(),
             // The call ports depend on the Services, so `PlannedPod::replan` sets them.
@@ -322,6 +325,7 @@ pub(super) struct PlannedPod {
     own_annotations: BTreeMap<String, String>,
     is_sandboxed: bool,
     probe_timeout: Duration,
+    has_start_hook: bool,
     scrape_ports: Vec<u16>,
     /// The details for the freezer, in case the pod opts in.
     freezable: Option<Freezable>,
@@ -350,6 +354,7 @@ impl WatchedPod {
             own_annotations: annotations::relevant(object.annotations()),
             is_sandboxed: is_sandboxed(pod_spec),
             probe_timeout: exec_probe_timeout(pod_spec),
+            has_start_hook: has_start_hook(pod_spec),
             scrape_ports: scrape_ports(object, &facts.ports),
             freezable: freezable(object),
         })))
@@ -434,6 +439,7 @@ impl PlannedPod {
             pod: &self.traits,
             can_surge: false,
             excludes_overlap: false,
+            claim_risk: ClaimRisk::None,
             named_pods: 0,
             lifecycle: &WorkloadLifecycle::default(),
             pod_release_conflict: None,
@@ -493,6 +499,14 @@ fn exec_probe_timeout(spec: &PodSpec) -> Duration {
         .filter(|probe| probe.exec.is_some())
         .map(|probe| probe.timeout_seconds.unwrap_or(1).unsigned_abs());
     Duration::from_secs(seconds.max().unwrap_or(0).into())
+}
+
+fn has_start_hook(spec: &PodSpec) -> bool {
+    let sidecars = spec.init_containers.iter().flatten();
+    sidecars
+        .chain(&spec.containers)
+        .filter_map(|container| container.lifecycle.as_ref()?.post_start.as_ref())
+        .any(|hook| hook.exec.is_some())
 }
 
 /// Returns at most one port more than the limit, which shows that the limit is exceeded.

@@ -1,4 +1,4 @@
-//! The programs that record the commands in running containers, and their map.
+//! The programs that record the commands in running containers, and their maps.
 
 use std::collections::BTreeMap;
 use std::ffi::CStr;
@@ -17,10 +17,14 @@ use super::{bpf, task_layout};
 const KERNEL_BTF: &str = "/sys/kernel/btf/vmlinux";
 
 /// The end of commands comes first, so that none is recorded for good.
-pub(super) const TRACEPOINTS: [(Attachment, &CStr); 2] = [
+pub(super) const TRACEPOINTS: [(Attachment, &CStr); 3] = [
     (
         Attachment::tracepoint(program_names::COMMAND_END),
         c"sched_process_exit",
+    ),
+    (
+        Attachment::tracepoint(program_names::COMMAND_FORK),
+        c"sched_process_fork",
     ),
     (
         Attachment::tracepoint(program_names::COMMAND_START),
@@ -28,8 +32,15 @@ pub(super) const TRACEPOINTS: [(Attachment, &CStr); 2] = [
     ),
 ];
 
-/// The commands by their process ID.
-pub(crate) struct KernelCommands(KernelMap<u32, [u8; size_of::<ExecCommand>()]>);
+pub(crate) struct KernelCommands {
+    /// The processes that a runtime has started.
+    pub(crate) running: CommandMap,
+    /// The processes that those have started, directly or not.
+    pub(crate) descendants: CommandMap,
+}
+
+/// The command of each process, by its ID.
+pub(crate) struct CommandMap(KernelMap<u32, [u8; size_of::<ExecCommand>()]>);
 
 impl KernelCommands {
     /// Loads the programs. They need the kernel's BTF, and to read its memory, which a lockdown
@@ -46,7 +57,11 @@ impl KernelCommands {
             take(ebpf, map_names::TASK_LAYOUT)?;
         map.set(0, layout.to_bytes(), 0)
             .map_err(|error| KernelError::map(map_names::TASK_LAYOUT, error))?;
-        KernelMap::take(ebpf, map_names::COMMANDS).map(Self)
+
+        Ok(Self {
+            running: CommandMap(KernelMap::take(ebpf, map_names::COMMANDS)?),
+            descendants: CommandMap(KernelMap::take(ebpf, map_names::DESCENDANTS)?),
+        })
     }
 
     pub(super) fn attach(ebpf: &Ebpf, links: &mut ProgramLinks) -> Result<(), KernelError> {
@@ -57,15 +72,13 @@ impl KernelCommands {
         }
         Ok(())
     }
+}
 
+impl CommandMap {
     pub(crate) fn read(&self) -> Result<BTreeMap<u32, ExecCommand>, KernelError> {
         let entries = self.0.sample(COMMANDS_MAX)?.into_iter();
         Ok(entries
             .map(|(pid, bytes)| (pid, ExecCommand::from_bytes(&bytes)))
             .collect())
-    }
-
-    pub(crate) fn remove(&mut self, pid: u32) -> Result<(), KernelError> {
-        self.0.remove(&pid)
     }
 }

@@ -131,7 +131,7 @@ impl ConnectionCounts {
         Ok(all)
     }
 
-    /// Reads the requests that may come from monitors.
+    /// Reads the requests that the programs have sampled, oldest first.
     pub(crate) fn samples(&self) -> Result<Vec<RequestSample>, KernelError> {
         let entries = self.0.samples.lock().sample(SAMPLES_MAX)?;
 
@@ -155,6 +155,7 @@ impl ConnectionCounts {
                 head,
             });
         }
+        samples.sort_by_key(|sample| sample.request.began_at);
         Ok(samples)
     }
 

@@ -149,7 +149,7 @@ fn role_annotations(role: WorkloadRole) -> Value {
         | WorkloadRole::ApplicationWithIngress
         | WorkloadRole::ApplicationWithClaim => json!({}),
         // A StatefulSet without a claim would stay up, to protect its data.
-        WorkloadRole::Application => json!({"SlimFaas/Disposable": "true"}),
+        WorkloadRole::Application => json!({"SlimFaas/SafeToStop": "true"}),
         WorkloadRole::FreezingFunction => json!({
             "SlimFaas/Function": "true",
             "SlimFaas/FreezeSeconds": ONE_DAY,

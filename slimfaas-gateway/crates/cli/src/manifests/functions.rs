@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use slimfaas_config::annotations::caller_name;
 use slimfaas_config::url_template::UrlTemplates;
 use slimfaas_config::{Config, annotations};
@@ -138,6 +138,10 @@ impl<'a> SimulatedGateway<'a> {
                 Some(kind) => index.add_as(kind.clone().leak(), object),
                 None => add_to_index(&mut index, object),
             }
+            let is_keda = matches!(kind(object), "ScaledObject" | "HTTPScaledObject");
+            if is_keda && !inventory.is_cluster() {
+                index.add(&keda_autoscaler(object));
+            }
         }
         for object in inventory.of_kind("NetworkPolicy") {
             if let Some(policy) = typed(object).and_then(PolicyFacts::of) {
@@ -239,6 +243,7 @@ impl<'a> SimulatedGateway<'a> {
                     .inventory
                     .dangling_reference(object, conflict.to_problem()),
                 Conflict::Operated(_)
+                | Conflict::MayBeCluster
                 | Conflict::ProbeCallsPod(_)
                 | Conflict::NoPort { .. }
                 | Conflict::DrainWouldOverlap(_) => Finding::warning(object, conflict.to_problem()),
@@ -256,7 +261,7 @@ impl<'a> SimulatedGateway<'a> {
         findings: &mut Vec<Finding>,
     ) {
         let is_protected = function.plan.sleep.scale_to_zero == ScaleToZero::Harmful;
-        if is_protected || function.spec.is_disposable || !function.spec.wakes_on_service {
+        if is_protected || function.spec.is_safe_to_stop || !function.spec.wakes_on_service {
             return;
         }
         let Some(mut pod) = template(object).and_then(|template| template.spec) else {
@@ -271,7 +276,7 @@ impl<'a> SimulatedGateway<'a> {
             let message = format!(
                 "sleep will stop it and lose data, since the gateway does not read the ConfigMap \
                  or Secret that shows it: {loss}; {remedy}, opt out with SlimFaas/Function: \
-                 \"false\", or accept the loss with SlimFaas/Disposable: \"true\"",
+                 \"false\", or accept the loss with SlimFaas/SafeToStop: \"true\"",
                 remedy = loss.remedy()
             );
             findings.push(Finding::error(object, message));
@@ -443,4 +448,24 @@ fn add_to_index(index: &mut OfflineIndex, object: &Value) {
     }
 
     index.add(object);
+}
+
+/// Returns the HorizontalPodAutoscaler that KEDA will create, by which a gateway finds the target.
+fn keda_autoscaler(resource: &Value) -> Value {
+    let spec = &resource["spec"];
+    let target = &spec["scaleTargetRef"];
+    let target_kind = target["kind"].as_str().unwrap_or("Deployment");
+    let name = format!("keda-hpa-{}", name(resource));
+
+    json!({
+        "apiVersion": "autoscaling/v2", "kind": "HorizontalPodAutoscaler",
+        "metadata": {
+            "uid": name, "namespace": namespace(resource), "name": name,
+            "ownerReferences": [{"kind": "ScaledObject"}],
+        },
+        "spec": {
+            "scaleTargetRef": {"kind": target_kind, "name": target["name"]},
+            "minReplicas": spec["minReplicaCount"].as_u64().unwrap_or(0).max(1),
+        },
+    })
 }

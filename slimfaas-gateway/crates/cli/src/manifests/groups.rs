@@ -9,8 +9,10 @@ use slimfaas_config::annotations;
 use slimfaas_kube_objects::pod::{PodFacts, Stage};
 use slimfaas_kube_objects::pod_spec::data;
 use slimfaas_kube_objects::workload::Workload;
-use slimfaas_model::plan::{Conflict, PodDrain, ScaleToZero};
+use slimfaas_model::plan::{CLAIM_RISK_ADVICE, ClaimRisk, Conflict, PodDrain, ScaleToZero};
 use slimfaas_model::scaling::group::DEFAULT_GRACE_PERIOD;
+use slimfaas_model::time::cron_job::CronJobTiming;
+use slimfaas_registry::decision::Reason;
 use slimfaas_registry::view::Function;
 use slimfaas_scaler::explain::because;
 use slimfaas_scaler::preview::{
@@ -57,10 +59,33 @@ pub(crate) struct GroupPreview {
     pub(crate) sleeps: Vec<SleepingMember>,
     /// The ports that wake the group, by the name of their Service.
     pub(crate) woken_by: BTreeMap<String, BTreeSet<u16>>,
-    /// Names of the CronJobs that are suspended during sleep.
-    pub(crate) suspends: Vec<String>,
+    /// The effect of sleep on each active CronJob, by its name.
+    pub(crate) cron_jobs: BTreeMap<String, CronJobFate>,
     /// The objects whose pods keep running.
     pub(crate) stays_up: Vec<SleepObstacle>,
+}
+
+/// The effect of a group's sleep on a CronJob.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub(crate) enum CronJobFate {
+    OnTime,
+    Skipped,
+    /// An operator owns the CronJob, so it is never suspended.
+    Operated,
+}
+
+impl CronJobFate {
+    fn of(cron_job: &Value) -> Self {
+        let spec = &cron_job["spec"];
+        let timing = CronJobTiming::new(text(&spec["schedule"]), spec["timeZone"].as_str(), 0);
+        if has_controller(cron_job) {
+            Self::Operated
+        } else if timing.is_daily {
+            Self::OnTime
+        } else {
+            Self::Skipped
+        }
+    }
 }
 
 /// A workload that sleeps with its group.
@@ -73,10 +98,8 @@ pub(crate) struct SleepingMember {
     pub(crate) step: usize,
     /// The replicas with which it wakes.
     pub(crate) replicas: u32,
-    /// The time that its pods get to exit.
+    /// The time that its pods are sure to get after SIGTERM.
     pub(crate) grace_seconds: u64,
-    /// The time that they get instead if they have connected to another member.
-    pub(crate) grace_seconds_if_connected: Option<u64>,
     /// The volume claims whose data is kept, as `NAME at PATH`. All else is reset.
     pub(crate) keeps: Vec<String>,
 }
@@ -153,14 +176,14 @@ pub(super) fn preview(
                 findings.push(Finding::warning(object, &exclusion));
             }
             preview.add_obstacle(object, exclusion.to_string());
-        } else if is_active_cron_job(object) && !has_controller(object) {
-            preview.suspends.push(name(object).to_owned());
+        } else if is_active_cron_job(object) {
+            let fate = CronJobFate::of(object);
+            preview.cron_jobs.insert(name(object).to_owned(), fate);
         }
     }
 
     for (group, preview) in &mut previews {
         preview.add_members(&members.remove(group).unwrap_or_default(), findings);
-        preview.suspends.sort();
         preview
             .sleeps
             .sort_by_key(|member| (member.step, member.object.clone()));
@@ -181,7 +204,7 @@ impl GroupPreview {
             .collect();
         let stop = preview_stop(&functions);
         if stop.stays_awake {
-            self.suspends.clear();
+            self.cron_jobs.clear();
         }
 
         for ((object, member), fate) in members.iter().zip(stop.fates) {
@@ -189,17 +212,20 @@ impl GroupPreview {
             match fate {
                 MemberFate::Stops { step } => {
                     self.sleeps.push(SleepingMember::new(object, member, step));
+                    if member.plan.sleep.claim_risk == ClaimRisk::Possible {
+                        let message = format!(
+                            "a release or a GitOps tool that starts it during its stop can put two \
+                             pods on its volume, and lose writes; {CLAIM_RISK_ADVICE}"
+                        );
+                        findings.push(Finding::warning(object, message));
+                    }
                     if may_have_outbound_work(member) {
                         let message = format!("has no Service: {OUTBOUND_WORK_ADVICE}");
                         findings.push(Finding::new(Severity::Note, object, message));
                     }
                 }
                 MemberFate::StaysUp(reason) => {
-                    let reason = match conflict_with_sleep(member) {
-                        Some(conflict) => conflict.to_problem().to_string(),
-                        None => because(&reason, &member.spec),
-                    };
-                    self.add_obstacle(object, reason);
+                    self.add_obstacle(object, describe_obstacle(member, &reason));
                 }
             }
         }
@@ -225,10 +251,9 @@ impl SleepingMember {
         let own_period = pod_template(object)["spec"]["terminationGracePeriodSeconds"]
             .as_u64()
             .unwrap_or(DEFAULT_GRACE_PERIOD.as_secs());
-        let (grace_seconds, grace_seconds_if_connected) = match member.plan.sleep.drain {
-            PodDrain::None => (own_period, None),
-            PodDrain::Declared(time) => (time.as_secs(), None),
-            PodDrain::IfConnected(time) => (own_period, Some(time.as_secs())),
+        let grace_seconds = match member.plan.sleep.drain {
+            PodDrain::None | PodDrain::IfConnected(_) => own_period,
+            PodDrain::Declared(time) => time.as_secs(),
         };
 
         let keeps = match member.kind.operator_row() {
@@ -241,7 +266,6 @@ impl SleepingMember {
             step,
             replicas: replicas_after_wake(member),
             grace_seconds,
-            grace_seconds_if_connected,
             keeps,
         }
     }
@@ -267,6 +291,17 @@ fn is_member(function: &Function, object: &Value) -> bool {
         && *function.id.name == *name(object)
 }
 
+fn describe_obstacle(member: &Function, reason: &Reason) -> String {
+    match (conflict_with_sleep(member), reason) {
+        (Some(conflict), _) => conflict.to_problem().to_string(),
+        (None, Reason::Autoscaler(autoscaler)) if autoscaler.is_keda => {
+            "KEDA sets its replicas; the chart's value operators={keda} pauses KEDA during sleep"
+                .to_owned()
+        }
+        (None, _) => because(reason, &member.spec),
+    }
+}
+
 /// Returns the conflict that keeps a member up, whose message has a remedy.
 fn conflict_with_sleep(member: &Function) -> Option<&Conflict> {
     let plan = &member.plan;
@@ -285,7 +320,7 @@ fn conflict_with_sleep(member: &Function) -> Option<&Conflict> {
 
 fn prevents_sleep(conflict: &Conflict) -> bool {
     [
-        annotations::DISPOSABLE,
+        annotations::SAFE_TO_STOP,
         annotations::GROUP,
         annotations::WAKE_ON_SERVICE,
     ]

@@ -158,6 +158,7 @@ fn rules_in(namespace: &str, gateway: &Gateway) -> Vec<Rule> {
             // Groups drain their workers, and suspend their CronJobs.
             Rule::new(CORE_GROUP, "pods", "delete"),
             Rule::new("batch", "cronjobs", "patch"),
+            Rule::new("batch", "cronjobs/status", "patch"),
             Rule::new(CORE_GROUP, "namespaces", "get"),
         ]);
     }

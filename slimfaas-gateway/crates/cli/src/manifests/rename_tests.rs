@@ -11,17 +11,17 @@ use super::tests::as_group;
 
 const CHART: &str = include_str!("rename_tests.yaml");
 
-/// The step of a member's stop, its grace period, and its grace period if it is connected.
-type MemberStop = (usize, u64, Option<u64>);
+/// The step of a member's stop, and its grace period.
+type MemberStop = (usize, u64);
 
 /// The placeholder of each workload in [`CHART`], with its stop.
 const EXPECTED: [(&str, MemberStop); 6] = [
-    ("WEB", (1, 30, None)),
-    ("WORKER", (1, 30, Some(600))),
-    ("TOOLBOX", (1, 1, None)),
-    ("POOL", (2, 90, None)),
-    ("BROKER", (3, 30, None)),
-    ("DATABASE", (3, 60, None)),
+    ("WEB", (1, 30)),
+    ("WORKER", (1, 30)),
+    ("TOOLBOX", (1, 1)),
+    ("POOL", (2, 90)),
+    ("BROKER", (3, 30)),
+    ("DATABASE", (3, 60)),
 ];
 
 /// The placeholder of each Service in [`CHART`] that wakes the group, with its port.
@@ -76,7 +76,7 @@ proptest! {
                 .sleeps
                 .iter()
                 .find(|member| member.object.ends_with(&format!("/{release}-{workload}")))
-                .map(|stop| (stop.step, stop.grace_seconds, stop.grace_seconds_if_connected));
+                .map(|stop| (stop.step, stop.grace_seconds));
             prop_assert_eq!(stop, Some(expected), "{}", placeholder);
         }
 

@@ -41,6 +41,10 @@ fn database(when_scaled: &str) -> Value {
     set
 }
 
+fn quorum() -> Value {
+    patched(database("Retain"), json!({"spec": {"replicas": 3}}))
+}
+
 fn service(name: &str, port_name: &str) -> Value {
     let ports = json!([{"name": port_name, "port": 80}]);
     object(
@@ -137,7 +141,7 @@ fn notes_the_setting_of_a_gitops_tool_once() {
 fn previews_an_application_that_sleeps_as_a_whole() {
     let ports = json!([{"name": "ssh", "port": 22}, {"name": "http", "port": 80}]);
     let report = as_group(vec![
-        patched(database("Retain"), json!({"spec": {"replicas": 3}})),
+        annotated(quorum(), "SafeToStop", "true"),
         patched(
             service("db", "peer"),
             json!({"spec": {"clusterIP": "None"}}),
@@ -145,7 +149,18 @@ fn previews_an_application_that_sleeps_as_a_whole() {
         deployment("web", "serve"),
         patched(service("web", "http"), json!({"spec": {"ports": ports}})),
         deployment("mailer", "send"),
-        object("batch/v1", "CronJob", "report", json!({})),
+        object(
+            "batch/v1",
+            "CronJob",
+            "report",
+            json!({"schedule": "@daily"}),
+        ),
+        object(
+            "batch/v1",
+            "CronJob",
+            "sync",
+            json!({"schedule": "@hourly"}),
+        ),
         object("batch/v1", "CronJob", "off", json!({"suspend": true})),
         object("cert-manager.io/v1", "Certificate", "web", json!({})),
     ]);
@@ -170,7 +185,10 @@ fn previews_an_application_that_sleeps_as_a_whole() {
         ]
     );
     assert_eq!(json!(group.woken_by), json!({"db": [80], "web": [22, 80]}));
-    assert_eq!(group.suspends, ["report"]);
+    assert_eq!(
+        json!(group.cron_jobs),
+        json!({"report": "OnTime", "sync": "Skipped"})
+    );
     assert!(group.stays_up.is_empty());
 }
 
@@ -179,7 +197,12 @@ fn previews_what_a_member_that_stays_up_keeps_up() {
     let web = on_pods(deployment("web", "serve"), "DependsOn", "db");
 
     for (key, value, reason, sleeping) in [
-        ("ReplicasMin", "1", "web may still need it", 1),
+        (
+            "ReplicasMin",
+            "1",
+            "it stops after web (callers stop first, members with a claim last)",
+            1,
+        ),
         ("Paused", "Up", "web keeps its group awake", 0),
     ] {
         let report = as_group(vec![
@@ -197,7 +220,7 @@ fn previews_what_a_member_that_stays_up_keeps_up() {
 
 #[test]
 fn does_not_promise_to_keep_a_claim_that_scaling_deletes() {
-    let member = annotated(database("Delete"), "Disposable", "true");
+    let member = annotated(database("Delete"), "SafeToStop", "true");
 
     let report = as_group(vec![member, service("db", "tcp")]);
 
@@ -344,11 +367,12 @@ fn names_what_stays_up_while_the_rest_sleeps() {
 
     for (object, reason, severity) in [
         (on_node, "hostPort", error),
+        (quorum(), "may be a cluster", warning),
         (database("Delete"), "whenScaled", error),
         (deployment("a", "postgres"), "runs postgres", error),
         (workload("StatefulSet", "a", "serve"), "StatefulSet", error),
         (
-            annotated(operated, "Disposable", "true"),
+            annotated(operated, "SafeToStop", "true"),
             "Kafka events",
             warning,
         ),
@@ -526,7 +550,7 @@ fn consent_counts_on_the_pods_the_workload_and_the_namespace() {
         &[
             &group,
             &service,
-            &on_pods(member.clone(), "Disposable", "true"),
+            &on_pods(member.clone(), "SafeToStop", "true"),
         ],
         None,
     );
@@ -534,12 +558,12 @@ fn consent_counts_on_the_pods_the_workload_and_the_namespace() {
         &[
             &group,
             &service,
-            &annotated(member.clone(), "Disposable", "true"),
+            &annotated(member.clone(), "SafeToStop", "true"),
         ],
         None,
     );
     check(
-        &[&annotated(group, "Disposable", "true"), &service, &member],
+        &[&annotated(group, "SafeToStop", "true"), &service, &member],
         None,
     );
 }
@@ -757,9 +781,9 @@ fn vault_sleeps_only_with_consent() {
 
     check(
         &[&service, &vault],
-        Some("has auto-unseal with SlimFaas/Disposable"),
+        Some("has auto-unseal with SlimFaas/SafeToStop"),
     );
-    check(&[&service, &annotated(vault, "Disposable", "true")], None);
+    check(&[&service, &annotated(vault, "SafeToStop", "true")], None);
 }
 
 #[test]
@@ -959,7 +983,7 @@ fn a_custom_kind_sleeps_once_the_chart_lists_it() {
 }
 
 #[test]
-fn only_the_default_grace_period_of_a_member_without_callers_is_extended() {
+fn the_preview_promises_only_a_declared_grace_period() {
     let plain = deployment("a", "sleep infinity");
     let with_period = |seconds: u32| {
         let pod = json!({"terminationGracePeriodSeconds": seconds});
@@ -968,21 +992,13 @@ fn only_the_default_grace_period_of_a_member_without_callers_is_extended() {
     let recreate = json!({"spec": {"strategy": {"type": "Recreate"}}});
 
     for (member, port, expected) in [
-        (plain.clone(), "metrics", (30, Some(600))),
-        (plain.clone(), "http", (30, None)),
-        (with_period(30), "metrics", (30, Some(600))),
-        (with_period(1), "metrics", (1, None)),
-        (
-            annotated(with_period(1), "DrainSeconds", "90"),
-            "http",
-            (90, None),
-        ),
-        (
-            annotated(plain.clone(), "DrainSeconds", "0"),
-            "metrics",
-            (30, None),
-        ),
-        (patched(plain.clone(), recreate), "metrics", (30, None)),
+        (plain.clone(), "metrics", 30),
+        (plain.clone(), "http", 30),
+        (with_period(30), "metrics", 30),
+        (with_period(1), "metrics", 1),
+        (annotated(with_period(1), "DrainSeconds", "90"), "http", 90),
+        (annotated(plain.clone(), "DrainSeconds", "0"), "metrics", 30),
+        (patched(plain.clone(), recreate), "metrics", 30),
     ] {
         let report = as_group(vec![
             member,
@@ -992,10 +1008,7 @@ fn only_the_default_grace_period_of_a_member_without_callers_is_extended() {
         ]);
 
         let first = &report.groups[0].sleeps[0];
-        assert_eq!(
-            (first.grace_seconds, first.grace_seconds_if_connected),
-            expected
-        );
+        assert_eq!(first.grace_seconds, expected);
     }
 }
 
@@ -1121,7 +1134,7 @@ fn previews_that_a_member_behind_a_mesh_keeps_its_group_up() {
     let group = &report.groups[0];
     assert_eq!(group.stays_up.len(), 2, "{group:?}");
     assert!(group.sleeps.is_empty(), "{group:?}");
-    assert!(group.suspends.is_empty(), "{group:?}");
+    assert!(group.cron_jobs.is_empty(), "{group:?}");
 }
 
 #[test]
@@ -1164,4 +1177,83 @@ fn a_load_balancer_that_targets_pods_wakes_only_by_a_service_without_a_selector(
     let proxied = patched(targeted, json!({"spec": {"selector": null}}));
     let proxied = annotated(proxied, "Service", "web");
     check(&[&function, &proxied, &ingress], None);
+}
+
+#[test]
+fn a_function_of_several_named_pods_needs_consent_unless_load_adds_them() {
+    let set = json!({"kind": "StatefulSet", "spec": {"replicas": 3}});
+    let set = patched(function("db"), set);
+
+    check(&[&set], Some("may be a cluster"));
+    check(&[&annotated(set.clone(), "SafeToStop", "true")], None);
+    check(&[&on_pods(set, "Scale", r#"{"ReplicaMax": 3}"#)], None);
+}
+
+#[test]
+fn a_claim_that_two_pods_could_write_is_named_and_stays_up_after_an_undone_stop() {
+    let warning = Some(Severity::Warning);
+    let error = Some(Severity::Error);
+
+    for (kind, mode, consent, stop_undone, expected) in [
+        ("Deployment", "ReadWriteOnce", "false", false, warning),
+        ("Deployment", "ReadWriteOnce", "false", true, error),
+        ("Deployment", "ReadWriteOnce", "true", true, None),
+        ("Deployment", "ReadWriteOncePod", "false", true, None),
+        ("Deployment", "ReadWriteMany", "false", true, None),
+        ("StatefulSet", "ReadWriteOnce", "false", true, None),
+    ] {
+        let mut member = annotated(workload(kind, "db", "serve"), "SafeToStop", consent);
+        let pod = &mut member["spec"]["template"]["spec"];
+        pod["volumes"] = json!([{"name": "data", "persistentVolumeClaim": {"claimName": "a"}}]);
+        pod["containers"][0]["volumeMounts"] = json!([{"name": "data", "mountPath": "/data"}]);
+        let claim = object(
+            "v1",
+            "PersistentVolumeClaim",
+            "a",
+            json!({"accessModes": [mode]}),
+        );
+        let record = json!({"gateway": "slimfaas", "uid": "db", "stopUndone": stop_undone});
+        let records = json!({
+            "apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "slimfaas-sleep"},
+            "data": {"deployment.db": record.to_string(), "statefulset.db": record.to_string()},
+        });
+
+        let report = as_group(vec![member, service("db", "tcp"), claim, records]);
+
+        let mut findings = report.findings.iter();
+        let found = findings.find(|finding| finding.message.contains("two pods on its volume"));
+        assert_eq!(
+            found.map(|finding| finding.severity),
+            expected,
+            "{kind} {mode}"
+        );
+        assert_eq!(report.groups[0].sleeps.is_empty(), expected == error);
+    }
+}
+
+#[test]
+fn keda_keeps_its_target_up_whether_its_resource_or_its_autoscaler_is_read() {
+    let spec = json!({"scaleTargetRef": {"name": "worker"}, "minReplicaCount": 1});
+    let target = json!({"scaleTargetRef": {"kind": "Deployment", "name": "worker"}});
+    let owners = json!([{"kind": "ScaledObject", "name": "jobs", "controller": true}]);
+    let autoscaler = object("autoscaling/v2", "HorizontalPodAutoscaler", "jobs", target);
+
+    for scaler in [
+        object("keda.sh/v1alpha1", "ScaledObject", "jobs", spec.clone()),
+        object("http.keda.sh/v1alpha1", "HTTPScaledObject", "jobs", spec),
+        with_metadata(autoscaler, json!({"ownerReferences": owners})),
+    ] {
+        let report = as_group(vec![
+            scaler,
+            deployment("worker", "work"),
+            deployment("web", "serve"),
+            service("web", "http"),
+        ]);
+
+        let [obstacle] = &report.groups[0].stays_up[..] else {
+            panic!("{:?}", report.groups);
+        };
+        assert_eq!(obstacle.object, "Deployment shop/worker");
+        assert!(obstacle.reason.contains("operators={keda}"), "{obstacle:?}");
+    }
 }

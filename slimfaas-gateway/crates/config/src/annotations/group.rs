@@ -14,15 +14,15 @@ pub(super) const DRAIN_SECONDS: &str = "SlimFaas/DrainSeconds";
 pub(super) const SKIP_INITIAL_DELAY: &str = "SlimFaas/SkipInitialDelay";
 /// Annotation of a Namespace or a pod template, which names a group.
 pub const GROUP: &str = "SlimFaas/Group";
-/// Annotation that consents to the loss of a pod's data.
-pub const DISPOSABLE: &str = "SlimFaas/Disposable";
+/// Annotation that consents to every risk of stopping a workload.
+pub const SAFE_TO_STOP: &str = "SlimFaas/SafeToStop";
 /// Annotation of a workload or a Namespace, which pauses scaling.
 pub const PAUSED: &str = "SlimFaas/Paused";
 
 /// The annotations that a Namespace with a group passes on to its members.
 pub const INHERITED: &[&str] = &[
     GROUP,
-    DISPOSABLE,
+    SAFE_TO_STOP,
     DRAIN_SECONDS,
     PAUSED,
     SKIP_INITIAL_DELAY,
@@ -34,7 +34,7 @@ pub const INHERITED: &[&str] = &[
 ];
 
 /// The annotations that also apply on a workload's own metadata, where a change starts no rollout.
-pub const WORKLOAD_ANNOTATIONS: &[&str] = &[DISPOSABLE, DRAIN_SECONDS, PAUSED];
+pub const WORKLOAD_ANNOTATIONS: &[&str] = &[SAFE_TO_STOP, DRAIN_SECONDS, PAUSED];
 
 /// The further annotations that apply to a member that is no function. The others would expose it,
 /// or close it to its present callers.
@@ -270,12 +270,12 @@ mod tests {
         check(
             &[
                 ("Paused", "Stopped"),
-                ("Disposable", "true"),
+                ("SafeToStop", "true"),
                 ("DrainSeconds", "90"),
             ],
             |spec| {
                 spec.pause = Some(Pause::Stopped);
-                spec.is_disposable = true;
+                spec.is_safe_to_stop = true;
                 spec.drain_time = Some(Duration::from_secs(90));
             },
             &[],

@@ -2,6 +2,7 @@
 
 use slimfaas_model::access::path::PathPrefix;
 use slimfaas_model::access::visibility::CallerSelector;
+use slimfaas_model::monitor::UserAgentRule;
 use slimfaas_model::net::network::IpNetwork;
 
 use super::draft::{AnnotationText, SpecDraft};
@@ -10,13 +11,12 @@ use super::lists::short_list;
 const USER_AGENT_BYTES_MAX: usize = 64;
 
 const ALLOWED: &str = "Path:/path (without * ? # or ;), UserAgent:text (up to 64 bytes), \
-                       Caller:workload, Caller:namespace/workload, Caller:namespace/* or \
-                       Network:address/length";
+                       Monitor:/path text, Caller:workload, Caller:namespace/workload, \
+                       Caller:namespace/* or Network:address/length";
 
 enum NoWakeRule {
     Path(PathPrefix),
-    /// A part of `User-Agent`, in lower case.
-    UserAgent(String),
+    UserAgent(UserAgentRule),
     Caller(CallerSelector),
     Network(IpNetwork),
 }
@@ -25,7 +25,7 @@ pub(super) fn read(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
     for rule in short_list(draft, from, ALLOWED, parse_rule) {
         match rule {
             NoWakeRule::Path(prefix) => draft.spec.web.monitors.paths.push(prefix),
-            NoWakeRule::UserAgent(part) => draft.spec.web.monitors.user_agents.push(part),
+            NoWakeRule::UserAgent(agent) => draft.spec.web.monitors.user_agents.push(agent),
             NoWakeRule::Caller(selector) => draft.spec.passive_callers.push(selector),
             NoWakeRule::Network(network) => draft.spec.passive_networks.push(network),
         }
@@ -38,14 +38,26 @@ fn parse_rule(entry: &str) -> Option<NoWakeRule> {
 
     match kind.trim().to_ascii_lowercase().as_str() {
         "path" if is_literal_path(value) => Some(NoWakeRule::Path(PathPrefix::new(value))),
-        // An empty text would match every client.
-        "useragent" if (1..=USER_AGENT_BYTES_MAX).contains(&value.len()) => {
-            Some(NoWakeRule::UserAgent(value.to_ascii_lowercase()))
-        }
+        "useragent" => user_agent_rule(value, None),
+        "monitor" => match value.split_once(' ')? {
+            (path, part) if is_literal_path(path) => user_agent_rule(part.trim(), Some(path)),
+            _ => None,
+        },
         "caller" => CallerSelector::parse_relative(value).map(NoWakeRule::Caller),
         "network" => value.parse().ok().map(NoWakeRule::Network),
         _ => None,
     }
+}
+
+fn user_agent_rule(part: &str, path: Option<&str>) -> Option<NoWakeRule> {
+    // An empty text would match every client.
+    if part.is_empty() || part.len() > USER_AGENT_BYTES_MAX {
+        return None;
+    }
+    Some(NoWakeRule::UserAgent(UserAgentRule {
+        part: part.to_ascii_lowercase(),
+        path: path.map(str::to_owned),
+    }))
 }
 
 fn is_literal_path(path: &str) -> bool {
@@ -57,13 +69,29 @@ mod tests {
     use super::*;
     use crate::annotations::tests::check;
 
+    fn kuma(path: Option<&str>) -> UserAgentRule {
+        UserAgentRule {
+            part: "kuma".to_owned(),
+            path: path.map(str::to_owned),
+        }
+    }
+
+    #[test]
+    fn reads_a_monitor_of_one_path() {
+        check(
+            &[("NoWake", "Monitor: /  Kuma")],
+            |spec| spec.web.monitors.user_agents = vec![kuma(Some("/"))],
+            &[],
+        );
+    }
+
     #[test]
     fn reads_paths_user_agents_and_callers() {
         check(
             &[("NoWake", "Path:/health, useragent: Kuma, Caller:tools/*")],
             |spec| {
                 spec.web.monitors.paths = vec![PathPrefix::new("/health")];
-                spec.web.monitors.user_agents = vec!["kuma".to_owned()];
+                spec.web.monitors.user_agents = vec![kuma(None)];
                 spec.passive_callers = vec![CallerSelector::parse("tools/*").unwrap()];
             },
             &[],
@@ -90,6 +118,9 @@ mod tests {
             "Path:health",
             "Path:/status/*",
             "UserAgent:",
+            "Monitor:/",
+            "Monitor:Kuma /",
+            "Monitor:/* Kuma",
             "Caller:",
             "Caller:*",
             "Network:",
@@ -108,7 +139,7 @@ mod tests {
     fn surplus_entries_are_reported() {
         check(
             &[("NoWake", &"UserAgent:Kuma,,".repeat(17))],
-            |spec| spec.web.monitors.user_agents = vec!["kuma".to_owned(); 16],
+            |spec| spec.web.monitors.user_agents = vec![kuma(None); 16],
             &["SlimFaas/NoWake: found more than 16 entries; the rest is ignored"],
         );
     }

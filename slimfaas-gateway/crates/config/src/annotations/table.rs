@@ -4,7 +4,7 @@ use slimfaas_model::access::visibility::{DirectAccess, Trust, Visibility};
 use slimfaas_model::spec::{ApiDocumentPath, Pause, UpstreamProtocol};
 
 use super::draft::{AnnotationText, NUMBER_MAX, REPLICAS_MAX, SpecDraft};
-use super::group::{DISPOSABLE, DRAIN_SECONDS, FUNCTION, GROUP, PAUSED};
+use super::group::{DRAIN_SECONDS, FUNCTION, GROUP, PAUSED, SAFE_TO_STOP};
 use super::{configuration, durable, group, lists, no_wake, proxies, scale, schedule, web};
 use crate::text::quoted;
 
@@ -344,12 +344,13 @@ pub(super) const ANNOTATIONS: &[Annotation] = &[
         read: group::read,
     },
     Annotation {
-        name: DISPOSABLE,
+        name: SAFE_TO_STOP,
         allowed: "`true`, `false`",
         default: "`false`",
-        doc: "The pods may be stopped even if that [loses their data](../guides/groups.md#data). \
+        doc: "The workload may be stopped although it has [data outside of a claim, clustered \
+              pods, or a claim that two pods could write](../guides/groups.md#data). \
               An invalid value counts as `false`.",
-        read: |draft, from| draft.spec.is_disposable = draft.choice(from, BOOLEANS, false),
+        read: |draft, from| draft.spec.is_safe_to_stop = draft.choice(from, BOOLEANS, false),
     },
     Annotation {
         name: group::SKIP_INITIAL_DELAY,
@@ -384,11 +385,11 @@ pub(super) const ANNOTATIONS: &[Annotation] = &[
     },
     Annotation {
         name: "SlimFaas/NoWake",
-        allowed: "up to 16 comma-separated `Path:/path`, `UserAgent:text`, `Caller:caller`, \
-                  `Network:address/length`",
+        allowed: "up to 16 comma-separated `Path:/path`, `UserAgent:text`, \
+                  `Monitor:/path text`, `Caller:caller`, `Network:address/length`",
         default: "empty",
-        doc: "Traffic that neither wakes the function nor keeps it awake. `Path:` and \
-              `UserAgent:` select [GET and HEAD \
+        doc: "Traffic that neither wakes the function nor keeps it awake. `Path:`, \
+              `UserAgent:` and `Monitor:` select [GET and HEAD \
               requests](../guides/web-applications.md#requests-that-do-not-wake). \
               `Caller:` selects the connections of a [caller](#callers) to the function's \
               pods and [Services](../guides/services.md), and `Network:` those of [clients outside \

@@ -486,7 +486,8 @@ const OPTIONS: &[EnvOption] = &[
         ],
         default: "",
         doc: "The longest wait of a synchronous call for its function to start. When not set: \
-              the function's `HttpTimeout`.",
+              the workload's progress deadline, which is at least ten minutes, or an \
+              `HttpTimeout` that is longer than that or shorter than its default.",
         value: Text("0 to 86400000", |draft, text| {
             let millis = values::integer(text, &(0..=DAY_MS))
                 .ok_or_else(|| OptionError::allowed("0 to 86400000 milliseconds"))?;

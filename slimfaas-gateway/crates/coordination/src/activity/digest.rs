@@ -1,10 +1,11 @@
 //! The activity digest that gateways send each other. Pure.
 //!
 //! ```text
-//! digest   = version:u8=3 run:u64 sequence now scope:u8 count function…
-//! function = namespace:text name:text called in_flight waiting ended busy waking
+//! digest   = version:u8=4 run:u64 sequence now scope:u8 count function…
+//! function = namespace:text name:text called in_flight waiting ended busy waking example browser
 //!            (an empty namespace: the previous one)
 //! waking   = description:text unix_millis   (an empty text, without a time: none)
+//! example  = state:u8 unix_millis request:text caller:text   (the state 0 alone: none)
 //! text     = length:u8 bytes
 //! other numbers: LEB128
 //! ```
@@ -16,19 +17,20 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use slimfaas_model::codec::{DecodeError, Reader, Writer};
+use slimfaas_model::example::{UseExample, UseState};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::stats::Work;
 use slimfaas_model::status::WakingRequest;
 use slimfaas_platform::clock::Tick;
 
-const VERSION: u8 = 3;
+const VERSION: u8 = 4;
 
 /// Typical sizes in bytes, for the capacity of a buffer.
 const HEADER_BYTES: usize = 32;
 const FUNCTION_BYTES: usize = 40;
 
-/// Maximum number of functions in one digest; keeps it well below the size limit of a call.
-pub(crate) const FUNCTIONS_MAX: usize = 1500;
+/// Maximum number of functions in one digest; keeps it below the size limit of a call.
+pub(crate) const FUNCTIONS_MAX: usize = 1000;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Digest {
@@ -59,6 +61,10 @@ pub(crate) struct FunctionActivity {
     pub work: Work,
     /// The request that has just woken the function, for the history.
     pub waking_request: Option<WakingRequest>,
+    /// The call that `slimfaas why` names.
+    pub example: Option<UseExample>,
+    /// Time at which a browser last waited for a page, in Unix milliseconds.
+    pub browser_waited_at: u64,
 }
 
 impl Digest {
@@ -102,7 +108,7 @@ impl Digest {
 
         let function_count: usize = reader.narrow()?;
         if function_count > FUNCTIONS_MAX {
-            return Err(DecodeError("has more than 1500 functions"));
+            return Err(DecodeError("has more than 1000 functions"));
         }
         let mut functions: Vec<FunctionActivity> = Vec::with_capacity(function_count);
         for _ in 0..function_count {
@@ -172,6 +178,8 @@ impl FunctionActivity {
             }
             _ => write_text(out, ""),
         }
+        write_example(out, self.example.as_ref());
+        out.number(self.browser_waited_at);
     }
 
     /// Decodes one function. An empty namespace on the wire repeats that of the `previous` one.
@@ -201,8 +209,36 @@ impl FunctionActivity {
             waiting,
             work,
             waking_request,
+            example: read_example(reader)?,
+            browser_waited_at: reader.number()?,
         })
     }
+}
+
+fn write_example(out: &mut Writer, example: Option<&UseExample>) {
+    let Some(example) = example else {
+        return out.byte(0);
+    };
+    out.byte(match example.state {
+        UseState::Ended => 1,
+        UseState::Open => 2,
+    });
+    out.number(example.at);
+    write_text(out, &example.request);
+    write_text(out, &example.caller);
+}
+
+fn read_example(reader: &mut Reader) -> Result<Option<UseExample>, DecodeError> {
+    let state = match reader.byte()? {
+        0 => return Ok(None),
+        1 => UseState::Ended,
+        2 => UseState::Open,
+        _ => return Err(DecodeError("has an unknown state of a call")),
+    };
+    let at = reader.number()?;
+    let request = read_text(reader)?.unwrap_or_default();
+    let caller = read_text(reader)?.unwrap_or_default();
+    Ok(Some(UseExample::new(state, at, &request, &caller)))
 }
 
 /// Returns whether the format can represent a name.
@@ -251,6 +287,8 @@ mod tests {
             waiting,
             work,
             waking_request: None,
+            example: None,
+            browser_waited_at: 0,
         }
     }
 
@@ -291,12 +329,15 @@ mod tests {
         let busy = FunctionActivity {
             work,
             waking_request: Some(WakingRequest::new(9, "G")),
+            example: Some(UseExample::new(UseState::Open, 8, "R", "")),
+            browser_waited_at: 6,
             ..function("a", "f", 300, 1, 0)
         };
         let bytes = [
-            &[3, 0, 0, 0, 0, 0, 0, 0, 7, 1, 0xad, 2, 3, 2][..],
+            &[4, 0, 0, 0, 0, 0, 0, 0, 7, 1, 0xad, 2, 3, 2][..],
             &[1, b'a', 1, b'f', 0xac, 2, 1, 0, 5, 0xac, 2, 1, b'G', 9],
-            &[0, 1, b'g', 0, 0, 2, 0, 0, 0],
+            &[2, 8, 1, b'R', 0, 6],
+            &[0, 1, b'g', 0, 0, 2, 0, 0, 0, 0, 0],
         ]
         .concat();
         let both = first_part(vec![busy, function("a", "g", 0, 0, 2)]);
@@ -306,9 +347,9 @@ mod tests {
         let long = "n".repeat(200);
         let digest = changes(vec![function("a", &long, 0, 0, 0)]);
         let bytes = [
-            &[3, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 1, b'a', 200],
+            &[4, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 1, b'a', 200],
             long.as_bytes(),
-            &[0; 6],
+            &[0; 8],
         ]
         .concat();
         assert_eq!(digest.encode(), bytes);
@@ -335,7 +376,7 @@ mod tests {
         check(&empty[..5], "ends too early");
         check(&[&empty[..], &[0]].concat(), "trailing bytes");
 
-        check(&with(&[0xdd, 0x0b]), "more than 1500");
+        check(&with(&[0xe9, 0x07]), "more than 1000");
         check(&with(&[0xff; 10]), "number");
         check(&with(&[1, 0, 1, b'f', 0, 0, 0, 0, 0]), "empty name");
         check(&with(&[1, 1, 0xff, 1, b'f', 0, 0, 0]), "UTF-8");
@@ -358,6 +399,9 @@ mod tests {
                 ended: u64::MAX,
                 busy_millis: u64::MAX,
             };
+            largest.waking_request = Some(WakingRequest::new(u64::MAX, &name));
+            largest.example = Some(UseExample::new(UseState::Ended, u64::MAX, &name, &name));
+            largest.browser_waited_at = u64::MAX;
             functions.push(largest);
         }
 

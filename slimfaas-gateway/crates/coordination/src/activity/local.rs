@@ -129,6 +129,8 @@ fn read(id: &FunctionId, live: &Live) -> FunctionActivity {
         in_flight: live.calls.in_flight.get(),
         waiting: live.calls.waiting.get(),
         work: live.calls.work.read(),
+        example: live.examples.local(),
+        browser_waited_at: live.browser_waited_at(),
         waking_request: live
             .waking_request()
             .filter(|request| clock::unix_millis().abs_diff(request.at) < WAKING_REQUEST_MS),

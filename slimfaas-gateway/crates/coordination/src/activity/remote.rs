@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use slimfaas_model::codec::DecodeError;
+use slimfaas_model::example::UseExample;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::net::peer::{NOWHERE, Peer};
 use slimfaas_model::stats::Work;
@@ -147,6 +148,14 @@ impl RemoteActivity {
             sum.waiting = sum.waiting.saturating_add(function.reported.waiting);
         }
         sum
+    }
+
+    /// Returns the most relevant call of the function on any peer.
+    pub(super) fn example(&self, id: &FunctionId) -> Option<UseExample> {
+        self.0
+            .values()
+            .filter_map(|peer| peer.functions.get(id)?.reported.example.clone())
+            .max_by_key(UseExample::relevance)
     }
 
     /// Takes the work that peers have reported for the function since the last call.
@@ -346,6 +355,8 @@ mod tests {
             waiting: 0,
             work,
             waking_request: None,
+            example: None,
+            browser_waited_at: 0,
         });
 
         Digest {

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::AtomicU32;
 
+use slimfaas_model::example::{UseExample, UseState};
 use slimfaas_model::function::WorkloadKind;
 use slimfaas_peer::PeerNetworkOptions;
 use slimfaas_peer::key::{KeySource, Keys};
@@ -186,6 +187,8 @@ async fn shares_activity_until_the_gateway_is_gone() {
     for _ in 0..2 {
         one.live("f").calls.waiting.leave();
     }
+    let stream = UseExample::new(UseState::Open, 1, "GET /events", "edge/envoy");
+    let _open = one.live("f").examples.begin(stream.clone(), began);
     one.live("f").calls.in_flight.enter();
     for _ in 0..4 {
         two.live("f").calls.in_flight.enter();
@@ -197,6 +200,7 @@ async fn shares_activity_until_the_gateway_is_gone() {
             .all(|member| member.counts("f") == (5, 0))
     })
     .await;
+    assert_eq!(three.live("f").examples.overall(), Some(stream));
 
     // A function that appears later gets the earlier reports.
     three.registry.remove(&FunctionId::new("demo", "f"));

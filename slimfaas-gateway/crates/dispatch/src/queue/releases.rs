@@ -27,7 +27,8 @@ impl ReleaseTracker {
             return false;
         };
 
-        let is_released = facts.rollout == Rollout::Complete && facts != *known;
+        let is_new = known.rollout.is_open() || facts.image != known.image;
+        let is_released = is_new && !facts.rollout.is_open();
         *known = facts;
         is_released
     }
@@ -47,6 +48,7 @@ mod tests {
         let mut tracker = ReleaseTracker::default();
 
         for (image, rollout, expected) in [
+            ("v1", Rollout::Dormant, false),
             ("v1", Rollout::Complete, false),
             ("v1", Rollout::Unfinished, false),
             ("v1", Rollout::Complete, true),

@@ -109,7 +109,8 @@ used_fields! {
     }
     autoscaling::HorizontalPodAutoscaler { whole: [metadata], partly: [spec] }
     autoscaling::HorizontalPodAutoscalerSpec { whole: [min_replicas, scale_target_ref] }
-    batch::CronJob { whole: [metadata, spec] }
+    batch::CronJob { whole: [metadata, spec], partly: [status] }
+    batch::CronJobStatus { whole: [last_schedule_time] }
     batch::Job { whole: [metadata, spec], partly: [status] }
     batch::JobStatus { whole: [active, conditions, ready, start_time] }
     core::PersistentVolumeClaim { whole: [metadata], partly: [spec] }

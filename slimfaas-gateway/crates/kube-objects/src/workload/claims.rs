@@ -7,27 +7,41 @@ use slimfaas_model::function::FunctionId;
 
 use crate::object::Uid;
 
-/// A claim that is declared for several pods.
+/// An access mode that makes a start during a stop harmless.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ClaimAccess {
+    /// The claim is declared for several pods.
+    ReadWriteMany,
+    /// Kubernetes schedules no second pod while one uses the claim.
+    ReadWriteOncePod,
+}
+
+/// A claim with a [`ClaimAccess`].
 #[derive(Clone, Debug)]
-pub struct SharedClaim {
+pub struct ClaimFacts {
     /// UID of the claim.
     pub uid: Uid,
     /// Namespace and name of the claim.
     pub id: FunctionId,
+    /// Access mode of the claim.
+    pub access: ClaimAccess,
 }
 
-impl SharedClaim {
-    /// Converts a claim, or returns `None` if it is not `ReadWriteMany`.
+impl ClaimFacts {
+    /// Converts a claim, or returns `None` if it has another access mode.
     pub fn of(object: &PersistentVolumeClaim) -> Option<Self> {
         let modes = object.spec.as_ref()?.access_modes.as_ref()?;
-        if !modes.iter().any(|mode| mode == "ReadWriteMany") {
-            return None;
-        }
+        let access = modes.iter().find_map(|mode| match mode.as_str() {
+            "ReadWriteMany" => Some(ClaimAccess::ReadWriteMany),
+            "ReadWriteOncePod" => Some(ClaimAccess::ReadWriteOncePod),
+            _ => None,
+        })?;
 
         let metadata = &object.metadata;
         Some(Self {
             uid: metadata.uid.as_deref()?.into(),
             id: FunctionId::new(metadata.namespace.as_deref()?, metadata.name.as_deref()?),
+            access,
         })
     }
 }

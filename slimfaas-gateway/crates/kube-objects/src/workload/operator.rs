@@ -13,8 +13,9 @@ use slimfaas_model::plan::{PodData, WorkloadLifecycle};
 use slimfaas_model::scaling::operator::{
     Controlled, FieldValue, NAME_PLACEHOLDER, OperatedPods, OperatorRow,
 };
+use slimfaas_model::scaling::workload::Rollout;
 
-use super::rollout::{RolloutStatus, TemplateHash};
+use super::rollout::TemplateHash;
 use super::{DeclaredPods, Workload};
 use crate::bounds;
 use crate::kinds::StopMethod;
@@ -100,7 +101,7 @@ impl Workload {
             Some(ready),
             pods,
         )?;
-        workload.rollout = RolloutStatus::Updated;
+        workload.rollout = Some(Rollout::Complete);
         workload.lifecycle.stops_by_operator = true;
 
         if opts_out || own_pods.is_none() {

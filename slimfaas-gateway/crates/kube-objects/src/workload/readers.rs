@@ -12,7 +12,7 @@ use serde_json::Value;
 use slimfaas_model::function::WorkloadKind;
 use slimfaas_model::plan::WorkloadLifecycle;
 
-use super::rollout::{RolloutStatus, TemplateHash};
+use super::rollout::{self, TemplateHash};
 use super::{DeclaredPods, Workload, unsigned};
 use crate::bounds;
 use crate::decode::Decode;
@@ -43,7 +43,7 @@ impl Workload {
     /// Converts a Deployment, or returns `None` if it is being deleted or lacks a required field.
     pub fn of_deployment(object: Deployment) -> Option<Self> {
         let failure = deployment_failure(&object);
-        let rollout = RolloutStatus::of_deployment(&object);
+        let rollout = rollout::of_deployment(&object);
         let spec = object.spec?;
         let ready = object.status.and_then(|status| status.ready_replicas);
 
@@ -68,7 +68,7 @@ impl Workload {
 
     /// Converts a StatefulSet, or returns `None` if it is being deleted or lacks a required field.
     pub fn of_stateful_set(object: StatefulSet) -> Option<Self> {
-        let rollout = RolloutStatus::of_stateful_set(&object);
+        let rollout = rollout::of_stateful_set(&object);
         let spec = object.spec?;
         let ready = object.status.and_then(|status| status.ready_replicas);
         let first_ordinal = spec.ordinals.and_then(|ordinals| ordinals.start);
@@ -108,7 +108,7 @@ impl Workload {
             return None;
         }
 
-        let rollout = RolloutStatus::of_custom(object.metadata.generation, spec, status);
+        let rollout = rollout::of_custom(object.metadata.generation, spec, status);
         let replicas = i32::deserialize(&spec["replicas"]).ok();
         let ready = i32::deserialize(&status["readyReplicas"]).ok();
         let mut workload = Self::new(object.metadata, kind, replicas, ready, pods_of(&template))?;

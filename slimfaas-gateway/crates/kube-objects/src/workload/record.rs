@@ -1,5 +1,5 @@
 //! The ConfigMap in which gateways keep what must outlast them: the replicas of each object from
-//! before its sleep, and its last pod template that is known to start. Pure.
+//! before its sleep, and the outcomes of its rollouts. Pure.
 //!
 //! No release of an application rewrites or prunes it, unlike an annotation. There is one for a
 //! whole namespace, so that RBAC can restrict the gateways to its name.
@@ -37,30 +37,52 @@ pub struct NamespaceRecords {
 
 /// The record of one workload or CronJob.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub struct ObjectRecord {
     /// Namespace of the gateways that are responsible for restoring the object.
     pub gateway: String,
     /// UID of the object. The sleep also applies to a successor with the same name.
     pub uid: String,
-    /// The last pod template that needs no rollout.
+    /// The outcomes of rollouts.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub template: Option<KnownTemplate>,
+    pub template: Option<TemplateRecord>,
     /// The sleep that a gateway has begun, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sleep: Option<SleepRecord>,
     /// The value that this sleep has replaced in an operator's resource, if the field had one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub former: Option<FieldValue>,
+    /// Another client has undone a stop, which put the workload's claim at risk.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stop_undone: bool,
 }
 
-/// A pod template for which no release is waiting.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// The pod templates of a workload whose outcome its status does not keep.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub enum KnownTemplate {
-    /// All its pods have been ready.
-    Ready(TemplateHash),
-    /// The workload was found with it, and without replicas.
-    Unstarted(TemplateHash),
+pub struct TemplateRecord {
+    /// The last template of which all pods have been ready.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ready: Option<TemplateHash>,
+    /// The template with which the workload was found without replicas.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unstarted: Option<TemplateHash>,
+    /// The template whose rollout has failed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub failed: Option<TemplateHash>,
+    /// The gateway does not start `ready` in place of `failed`, or not again.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub no_fallback: bool,
+}
+
+impl TemplateRecord {
+    /// Returns the record after a successful rollout, which replaces all earlier outcomes.
+    pub fn of_ready(template: TemplateHash) -> Self {
+        Self {
+            ready: Some(template),
+            ..Self::default()
+        }
+    }
 }
 
 /// A scale-down for sleep, which is recorded before it is sent. A CronJob counts as one replica

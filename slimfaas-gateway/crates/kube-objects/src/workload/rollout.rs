@@ -1,9 +1,13 @@
 //! Reads the progress of a rollout from a workload's status. Pure.
+//!
+//! The controller only knows whether pods of an earlier template are left, so it reports a workload
+//! without pods as complete. The result is `None` while the status describes an earlier spec.
 
 use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
 use k8s_openapi::api::core::v1::PodTemplateSpec;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use slimfaas_model::scaling::workload::Rollout;
 
 use crate::decode::Decode;
 
@@ -29,99 +33,80 @@ impl TemplateHash {
     }
 }
 
-/// The state of a rollout according to the workload's controller.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RolloutStatus {
-    /// The status describes an earlier spec.
-    Unobserved,
-    /// No pod is left to replace, which also holds for a workload without pods.
-    Updated,
-    /// Pods of an earlier template are yet to be replaced.
-    Replacing,
-    /// Pods of an earlier template are left after `progressDeadlineSeconds`.
-    Overdue,
-    /// The rollout waits for its owner, who has paused it or deletes the pods by hand.
-    Held,
+pub(crate) fn of_deployment(object: &Deployment) -> Option<Rollout> {
+    let spec = object.spec.as_ref()?;
+    let status = object.status.as_ref()?;
+    if spec.paused == Some(true) {
+        return Some(Rollout::Dormant);
+    }
+    if status.observed_generation < object.metadata.generation {
+        return None;
+    }
+    if status.replicas.unwrap_or(0) <= status.updated_replicas.unwrap_or(0) {
+        return Some(Rollout::Complete);
+    }
+
+    let conditions = status.conditions.iter().flatten();
+    let mut reasons = conditions.filter_map(|condition| condition.reason.as_deref());
+    if reasons.any(|reason| reason == "ProgressDeadlineExceeded") {
+        Some(Rollout::Failed)
+    } else {
+        Some(Rollout::Unfinished)
+    }
 }
 
-impl RolloutStatus {
-    pub(crate) fn of_deployment(object: &Deployment) -> Self {
-        let (Some(spec), Some(status)) = (&object.spec, &object.status) else {
-            return Self::Unobserved;
-        };
-        if spec.paused == Some(true) {
-            return Self::Held;
-        }
-        if status.observed_generation < object.metadata.generation {
-            return Self::Unobserved;
-        }
-        if status.replicas.unwrap_or(0) <= status.updated_replicas.unwrap_or(0) {
-            return Self::Updated;
-        }
-
-        let conditions = status.conditions.iter().flatten();
-        let mut reasons = conditions.filter_map(|condition| condition.reason.as_deref());
-        if reasons.any(|reason| reason == "ProgressDeadlineExceeded") {
-            Self::Overdue
-        } else {
-            Self::Replacing
-        }
+pub(crate) fn of_stateful_set(object: &StatefulSet) -> Option<Rollout> {
+    let spec = object.spec.as_ref()?;
+    let status = object.status.as_ref()?;
+    if status.observed_generation < object.metadata.generation {
+        return None;
     }
 
-    pub(crate) fn of_stateful_set(object: &StatefulSet) -> Self {
-        let (Some(spec), Some(status)) = (&object.spec, &object.status) else {
-            return Self::Unobserved;
-        };
-        if status.observed_generation < object.metadata.generation {
-            return Self::Unobserved;
-        }
+    // Terminating pods count as replicas, but never as updated ones.
+    let pods = status.replicas.min(spec.replicas.unwrap_or(1));
+    let outdated = pods.saturating_sub(status.updated_replicas.unwrap_or(0));
+    let strategy = spec.update_strategy.clone().unwrap_or_default();
+    let partition = strategy.rolling_update.and_then(|update| update.partition);
 
-        // Terminating pods count as replicas, but never as updated ones.
-        let pods = status.replicas.min(spec.replicas.unwrap_or(1));
-        let outdated = pods.saturating_sub(status.updated_replicas.unwrap_or(0));
-        let strategy = spec.update_strategy.clone().unwrap_or_default();
-        let partition = strategy.rolling_update.and_then(|update| update.partition);
+    if status.current_revision == status.update_revision || outdated <= partition.unwrap_or(0) {
+        Some(Rollout::Complete)
+    } else if strategy.type_.as_deref() == Some("OnDelete") {
+        Some(Rollout::Dormant)
+    } else {
+        Some(Rollout::Unfinished)
+    }
+}
 
-        if status.current_revision == status.update_revision || outdated <= partition.unwrap_or(0) {
-            Self::Updated
-        } else if strategy.type_.as_deref() == Some("OnDelete") {
-            Self::Held
-        } else {
-            Self::Replacing
-        }
+/// Reads the fields that custom kinds commonly copy from Deployments, where they exist.
+pub(crate) fn of_custom(generation: Option<i64>, spec: &Value, status: &Value) -> Option<Rollout> {
+    if spec["paused"] == true {
+        return Some(Rollout::Dormant);
     }
 
-    /// Reads the fields that custom kinds commonly copy from Deployments, where they exist.
-    pub(crate) fn of_custom(generation: Option<i64>, spec: &Value, status: &Value) -> Self {
-        if spec["paused"] == true {
-            return Self::Held;
-        }
+    // Argo Rollouts writes the generation as a string.
+    let observed = match &status["observedGeneration"] {
+        Value::String(text) => text.parse().ok(),
+        other => other.as_i64(),
+    };
+    if observed.is_some() && observed < generation {
+        return None;
+    }
 
-        // Argo Rollouts writes the generation as a string.
-        let observed = match &status["observedGeneration"] {
-            Value::String(text) => text.parse().ok(),
-            other => other.as_i64(),
-        };
-        if observed.is_some() && observed < generation {
-            return Self::Unobserved;
-        }
-
-        // Argo Rollouts omits counts of zero, so only the revisions show an aborted rollout.
-        let is_unpromoted =
-            status["stableRS"].is_string() && status["stableRS"] != status["currentPodHash"];
-        let updated = status["updatedReplicas"].as_u64();
-        let has_outdated_pods = updated.is_some() && updated < status["replicas"].as_u64();
-        if is_unpromoted || has_outdated_pods {
-            Self::Replacing
-        } else {
-            Self::Updated
-        }
+    // Argo Rollouts omits counts of zero, so only the revisions show an aborted rollout.
+    let is_unpromoted =
+        status["stableRS"].is_string() && status["stableRS"] != status["currentPodHash"];
+    let updated = status["updatedReplicas"].as_u64();
+    let has_outdated_pods = updated.is_some() && updated < status["replicas"].as_u64();
+    if is_unpromoted || has_outdated_pods {
+        Some(Rollout::Unfinished)
+    } else {
+        Some(Rollout::Complete)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::RolloutStatus::{Held, Overdue, Replacing, Unobserved, Updated};
+    use super::Rollout::{Complete, Dormant, Failed, Unfinished};
     use super::*;
     use crate::fixtures::decoded;
 
@@ -139,13 +124,13 @@ mod tests {
     fn reads_deployments() {
         let overdue = json!({"conditions": [{"reason": "ProgressDeadlineExceeded"}]});
         for (spec, status, expected) in [
-            (json!({}), json!({}), Replacing),
-            (json!({}), json!({"updatedReplicas": 3}), Updated),
-            (json!({}), json!({"observedGeneration": 1}), Unobserved),
-            (json!({}), overdue, Overdue),
-            (json!({"paused": true}), json!({}), Held),
+            (json!({}), json!({}), Some(Unfinished)),
+            (json!({}), json!({"updatedReplicas": 3}), Some(Complete)),
+            (json!({}), json!({"observedGeneration": 1}), None),
+            (json!({}), overdue, Some(Failed)),
+            (json!({"paused": true}), json!({}), Some(Dormant)),
         ] {
-            let found = RolloutStatus::of_deployment(&object(&spec, &status));
+            let found = of_deployment(&object(&spec, &status));
             assert_eq!(found, expected, "{spec} {status}");
         }
     }
@@ -153,15 +138,23 @@ mod tests {
     #[test]
     fn reads_stateful_sets() {
         for (strategy, revision, expected) in [
-            (json!({}), "a", Updated),
-            (json!({}), "b", Replacing),
-            (json!({"rollingUpdate": {"partition": 1}}), "b", Replacing),
-            (json!({"rollingUpdate": {"partition": 2}}), "b", Updated),
-            (json!({"type": "OnDelete"}), "b", Held),
+            (json!({}), "a", Some(Complete)),
+            (json!({}), "b", Some(Unfinished)),
+            (
+                json!({"rollingUpdate": {"partition": 1}}),
+                "b",
+                Some(Unfinished),
+            ),
+            (
+                json!({"rollingUpdate": {"partition": 2}}),
+                "b",
+                Some(Complete),
+            ),
+            (json!({"type": "OnDelete"}), "b", Some(Dormant)),
         ] {
             let spec = json!({"updateStrategy": strategy});
             let status = json!({"currentRevision": "a", "updateRevision": revision});
-            let found = RolloutStatus::of_stateful_set(&object(&spec, &status));
+            let found = of_stateful_set(&object(&spec, &status));
             assert_eq!(found, expected, "{spec} {status}");
         }
     }
@@ -169,12 +162,18 @@ mod tests {
     #[test]
     fn reads_custom_kinds() {
         for (status, expected) in [
-            (json!({"replicas": 2}), Updated),
-            (json!({"replicas": 2, "updatedReplicas": 1}), Replacing),
-            (json!({"stableRS": "a", "currentPodHash": "b"}), Replacing),
-            (json!({"observedGeneration": "1"}), Unobserved),
+            (json!({"replicas": 2}), Some(Complete)),
+            (
+                json!({"replicas": 2, "updatedReplicas": 1}),
+                Some(Unfinished),
+            ),
+            (
+                json!({"stableRS": "a", "currentPodHash": "b"}),
+                Some(Unfinished),
+            ),
+            (json!({"observedGeneration": "1"}), None),
         ] {
-            let found = RolloutStatus::of_custom(Some(2), &Value::Null, &status);
+            let found = of_custom(Some(2), &Value::Null, &status);
             assert_eq!(found, expected, "{status}");
         }
     }

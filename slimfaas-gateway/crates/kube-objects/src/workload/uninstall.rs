@@ -3,8 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-
-use super::rollout::RolloutStatus;
+use slimfaas_model::scaling::workload::Rollout;
 
 /// The annotation of the gateways' StatefulSet that holds an [`UninstallMarker`] as JSON.
 pub const UNINSTALLING: &str = "slimfaas.io/uninstalling";
@@ -43,13 +42,13 @@ impl UninstallMarker {
     }
 
     /// Returns the progress, given the StatefulSet's `present` generation and its `rollout`.
-    pub fn progress(&self, present: Option<i64>, rollout: RolloutStatus) -> MarkedChange {
+    pub fn progress(&self, present: Option<i64>, rollout: Option<Rollout>) -> MarkedChange {
         let Self::Upgrade { generation, .. } = self else {
             return MarkedChange::Pending;
         };
         match present.unwrap_or(0).saturating_sub(*generation) {
             0 => MarkedChange::Pending,
-            1 if rollout != RolloutStatus::Updated => MarkedChange::RollingOut,
+            1 if rollout != Some(Rollout::Complete) => MarkedChange::RollingOut,
             _ => MarkedChange::Complete,
         }
     }
@@ -66,7 +65,6 @@ impl UninstallMarker {
 #[cfg(test)]
 mod tests {
     use super::MarkedChange::{Complete, Pending, RollingOut};
-    use super::RolloutStatus::{Replacing, Unobserved, Updated};
     use super::*;
 
     fn marker(value: &str) -> UninstallMarker {
@@ -80,12 +78,12 @@ mod tests {
         assert!(!marker.covers("billing"));
 
         for (generation, rollout, expected) in [
-            (4, Updated, Pending),
-            (5, Unobserved, RollingOut),
-            (5, Replacing, RollingOut),
-            (5, Updated, Complete),
-            (6, Replacing, Complete),
-            (1, Updated, Complete),
+            (4, Some(Rollout::Complete), Pending),
+            (5, None, RollingOut),
+            (5, Some(Rollout::Unfinished), RollingOut),
+            (5, Some(Rollout::Complete), Complete),
+            (6, Some(Rollout::Unfinished), Complete),
+            (1, Some(Rollout::Complete), Complete),
         ] {
             let found = marker.progress(Some(generation), rollout);
             assert_eq!(found, expected, "{generation} {rollout:?}");
@@ -95,6 +93,9 @@ mod tests {
     #[test]
     fn any_other_value_covers_everything_for_good() {
         assert!(marker("true").covers("shop"));
-        assert_eq!(marker("true").progress(Some(9), Updated), Pending);
+        assert_eq!(
+            marker("true").progress(Some(9), Some(Rollout::Complete)),
+            Pending
+        );
     }
 }

@@ -68,12 +68,17 @@ pub fn gitops_tool(metadata: &ObjectMeta) -> Option<GitOpsTool> {
     }
 
     let mut entries = metadata.managed_fields.iter().flatten();
-    entries.find_map(|entry| match entry.manager.as_deref()? {
+    entries.find_map(|entry| tool_of_manager(entry.manager.as_deref()?))
+}
+
+/// Returns the GitOps tool that writes as this field manager.
+pub fn tool_of_manager(manager: &str) -> Option<GitOpsTool> {
+    match manager {
         "kustomize-controller" => Some(GitOpsTool::FluxKustomization),
         "helm-controller" => Some(GitOpsTool::FluxHelmRelease),
-        manager if manager.starts_with("argocd") => Some(GitOpsTool::ArgoCd),
+        _ if manager.starts_with("argocd") => Some(GitOpsTool::ArgoCd),
         _ => None,
-    })
+    }
 }
 
 /// Returns the field manager that owns the replicas, unless a gateway does.

@@ -4,31 +4,54 @@ use std::collections::BTreeMap;
 
 use slimfaas_kube_objects::object::Uid;
 use slimfaas_kube_objects::workload::Workload;
-use slimfaas_kube_objects::workload::claims::SharedClaim;
+use slimfaas_kube_objects::workload::claims::{ClaimAccess, ClaimFacts};
 use slimfaas_model::function::FunctionId;
+use slimfaas_model::plan::ClaimRisk;
+use slimfaas_model::spec::FunctionSpec;
 
-/// The claims that are known to be `ReadWriteMany`. Any other one counts as exclusive.
+/// The claims that have a [`ClaimAccess`]. Any other one counts as `ReadWriteOnce`.
 #[derive(Default)]
-pub(crate) struct SharedClaims(BTreeMap<FunctionId, Uid>);
+pub(crate) struct ClaimIndex(BTreeMap<FunctionId, ClaimFacts>);
 
-impl SharedClaims {
-    pub(crate) fn insert(&mut self, claim: SharedClaim) {
-        self.0.insert(claim.id, claim.uid);
+impl ClaimIndex {
+    pub(crate) fn insert(&mut self, claim: ClaimFacts) {
+        self.0.insert(claim.id.clone(), claim);
     }
 
     /// Removes a claim, and returns its namespace and name.
     pub(super) fn remove(&mut self, uid: &Uid) -> Option<FunctionId> {
-        let (id, _) = self.0.extract_if(.., |_, known| known == uid).next()?;
+        let (id, _) = self.0.extract_if(.., |_, known| known.uid == *uid).next()?;
         Some(id)
     }
 
     /// Returns whether the gateway must keep a start from overlapping a stop. A pod with a stable
     /// name waits for its predecessor anyway.
     pub(crate) fn excludes_overlap(&self, workload: &Workload) -> bool {
-        let has_exclusive_claim = workload.writable_claims.iter().any(|name| {
-            let claim = FunctionId::new(&workload.id.namespace, name);
-            !self.0.contains_key(&claim)
-        });
+        let mut modes = self.access_modes(workload);
+        let has_exclusive_claim = modes.any(|mode| mode != Some(ClaimAccess::ReadWriteMany));
         !workload.lifecycle.has_stable_pods && (workload.recreates || has_exclusive_claim)
+    }
+
+    pub(crate) fn risk(&self, workload: &Workload, spec: &FunctionSpec) -> ClaimRisk {
+        let modes: Vec<_> = self.access_modes(workload).collect();
+        let has_read_write_once = modes.contains(&None);
+        let is_prevented = workload.lifecycle.has_stable_pods
+            || modes.contains(&Some(ClaimAccess::ReadWriteOncePod));
+        let has_consent = spec.is_safe_to_stop || workload.lifecycle.stops_by_operator;
+        if !has_read_write_once || is_prevented || has_consent {
+            return ClaimRisk::None;
+        }
+
+        match &workload.record {
+            Some(record) if record.stop_undone => ClaimRisk::Provoked,
+            _ => ClaimRisk::Possible,
+        }
+    }
+
+    fn access_modes(&self, workload: &Workload) -> impl Iterator<Item = Option<ClaimAccess>> {
+        workload.writable_claims.iter().map(|name| {
+            let claim = self.0.get(&FunctionId::new(&workload.id.namespace, name))?;
+            Some(claim.access)
+        })
     }
 }

@@ -11,7 +11,7 @@ use slimfaas_model::scaling::schedule::Schedule;
 use slimfaas_model::spec::FunctionSpec;
 
 use super::budgets::DisruptionBudgets;
-use super::claims::SharedClaims;
+use super::claims::ClaimIndex;
 use super::gateways::GatewayFacts;
 use super::meshes::Meshes;
 use super::pods::PodIndex;
@@ -19,6 +19,7 @@ use super::policies::NetworkPolicies;
 use super::replicas::FunctionReplicas;
 use super::services::ServiceIndex;
 use super::workloads::{ParsedFunction, TrackedWorkload, WorkloadIndex, function_ids};
+use crate::record_rules;
 
 /// The parts of the index on which plans depend.
 pub(super) struct PlanSources<'a> {
@@ -27,7 +28,7 @@ pub(super) struct PlanSources<'a> {
     pub(super) services: &'a ServiceIndex,
     pub(super) autoscalers: &'a Autoscalers,
     pub(super) budgets: &'a DisruptionBudgets,
-    pub(super) claims: &'a SharedClaims,
+    pub(super) claims: &'a ClaimIndex,
     pub(super) policies: &'a NetworkPolicies,
     pub(super) meshes: &'a Meshes,
     pub(super) gateways: &'a GatewayFacts,
@@ -56,6 +57,7 @@ impl PlanSources<'_> {
             pod: &workload.function.as_ref()?.pod,
             can_surge: workload.can_surge,
             excludes_overlap: self.claims.excludes_overlap(workload),
+            claim_risk: self.claims.risk(workload, &parsed.spec),
             named_pods: named_pods(workload, &parsed.spec),
             lifecycle: &workload.lifecycle,
             pod_release_conflict: pod_release_conflict.as_ref(),
@@ -157,7 +159,9 @@ impl PlanSources<'_> {
 
 fn named_pods(workload: &Workload, spec: &FunctionSpec) -> u32 {
     if KindInfo::of(workload.kind).has_stable_pods {
-        workload.replicas_requested.max(spec.replicas_at_start)
+        let sleep = record_rules::current_sleep(workload, spec);
+        let replicas = sleep.map_or(workload.replicas_requested, |sleep| sleep.from);
+        replicas.max(spec.replicas_at_start)
     } else {
         0
     }

@@ -7,13 +7,12 @@ use slimfaas_kube_objects::kinds::SleepKind;
 use slimfaas_kube_objects::object::Uid;
 use slimfaas_kube_objects::workload::Workload;
 use slimfaas_kube_objects::workload::record::{NamespaceRecords, ObjectRecord};
-use slimfaas_kube_objects::workload::rollout::{RolloutStatus, TemplateHash};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::scaling::group::GroupId;
-use slimfaas_model::scaling::workload::{RecordedSleep, Rollout, TemplateHistory, WorkloadState};
+use slimfaas_model::scaling::workload::{RecordedSleep, Rollout, WorkloadState};
 use slimfaas_model::spec::FunctionSpec;
 
-use super::claims::SharedClaims;
+use super::claims::ClaimIndex;
 use super::pods::PodIndex;
 use super::workloads::WorkloadIndex;
 use crate::record_rules::{self, OwnerStop};
@@ -91,22 +90,25 @@ impl RecordIndex {
 /// The facts about functions that `sleep::reconciler` determines.
 #[derive(Default, PartialEq, Eq)]
 pub(crate) struct ReconcilerFindings {
-    /// The template that does not start, by workload.
-    pub(crate) failed_rollouts: BTreeMap<Uid, TemplateHash>,
-    /// Those of them whose last working version will not be started.
-    pub(crate) without_fallback: BTreeSet<Uid>,
     /// The members whose operator does not act on their stop.
     pub(crate) stalled_stops: BTreeSet<Uid>,
-    /// The name of one unfinished Job, by group.
-    pub(crate) running_jobs: BTreeMap<GroupId, Arc<str>>,
+    pub(crate) jobs: BTreeMap<GroupId, GroupJobs>,
     /// The owners of the pods that no gateway can stop, by group.
     pub(crate) unmanaged_owners: BTreeMap<GroupId, Arc<[String]>>,
+}
+
+/// The Jobs and CronJobs of one group, as [`WorkloadState`] describes them.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub(crate) struct GroupJobs {
+    pub(crate) running: Option<Arc<str>>,
+    pub(crate) daily: Option<Arc<str>>,
+    pub(crate) skipped: Vec<Arc<str>>,
 }
 
 /// Returns the state of a function's workload, without the counts of its pods.
 pub(super) fn workload_state(
     findings: &ReconcilerFindings,
-    claims: &SharedClaims,
+    claims: &ClaimIndex,
     pods: &PodIndex,
     workload: &Workload,
     spec: &FunctionSpec,
@@ -118,25 +120,12 @@ pub(super) fn workload_state(
 
     let owner_stop = record_rules::owner_stop(workload, spec);
     let rollout = if owner_stop.is_some() {
-        Rollout::Complete
-    } else if findings.failed_rollouts.get(&workload.uid) == Some(&workload.template) {
-        Rollout::Failed
+        Rollout::Dormant
     } else {
         rollout_rules::rollout(workload)
     };
 
     let excludes_overlap = claims.excludes_overlap(workload);
-    let may_start_fallback =
-        !excludes_overlap && !findings.without_fallback.contains(&workload.uid);
-    let expects_old_pods = workload.rollout == RolloutStatus::Replacing || may_start_fallback;
-    let history = if rollout_rules::has_been_ready(workload) {
-        TemplateHistory::ReadyBefore
-    } else if rollout_rules::former_version(workload).is_some() && expects_old_pods {
-        TemplateHistory::HasFallback
-    } else {
-        TemplateHistory::NeverReady
-    };
-
     let is_stopping =
         workload.replicas_requested == 0 && pods.of_workload(workload).next().is_some();
     let awaits_operator =
@@ -151,20 +140,21 @@ pub(super) fn workload_state(
         let namespace = Arc::clone(&workload.id.namespace);
         GroupId { namespace, name }
     });
-    let running_job = group
-        .as_ref()
-        .and_then(|group| findings.running_jobs.get(group));
+    let jobs = group.as_ref().and_then(|group| findings.jobs.get(group));
+    let jobs = jobs.cloned().unwrap_or_default();
     let unmanaged_owners = group.and_then(|group| findings.unmanaged_owners.get(&group));
 
     WorkloadState {
         sleep,
         is_stopped_by_owner: owner_stop == Some(OwnerStop::Confirmed),
         rollout,
-        history,
+        has_fallback: rollout_rules::has_fallback(workload, excludes_overlap),
         startup_limit: workload.startup_limit,
         awaits_stop: would_overlap || owner_stop == Some(OwnerStop::Suspected),
         terminating_until,
-        running_job: running_job.cloned(),
+        running_job: jobs.running,
+        daily_job: jobs.daily,
+        skipped_cron_jobs: jobs.skipped,
         unmanaged_owners: unmanaged_owners.cloned().unwrap_or_default(),
         can_surge: workload.can_surge,
         gitops: workload.lifecycle.gitops,

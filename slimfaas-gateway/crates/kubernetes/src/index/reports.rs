@@ -8,7 +8,7 @@ use slimfaas_model::scaling::workload::WorkloadState;
 use slimfaas_registry::FunctionReport;
 use slimfaas_registry::pod::{Pod, PodState};
 
-use super::claims::SharedClaims;
+use super::claims::ClaimIndex;
 use super::exclusions::Exclusions;
 use super::gateways::GatewayFacts;
 use super::operators::{OperatorIndex, operated_state};
@@ -27,7 +27,7 @@ pub(super) struct ReportSources<'a> {
     pub(super) policies: &'a NetworkPolicies,
     pub(super) autoscalers: &'a Autoscalers,
     pub(super) exclusions: &'a Exclusions,
-    pub(super) claims: &'a SharedClaims,
+    pub(super) claims: &'a ClaimIndex,
     pub(super) operators: &'a OperatorIndex,
     pub(super) findings: &'a ReconcilerFindings,
     pub(super) wishes: &'a WishIndex,

@@ -7,8 +7,7 @@ use slimfaas_kube_objects::object::{PodOwner, Uid};
 use slimfaas_kube_objects::pod::PodFacts;
 use slimfaas_kube_objects::services::ServiceFacts;
 use slimfaas_kube_objects::workload::Workload;
-use slimfaas_kube_objects::workload::record::{KnownTemplate, ObjectRecord};
-use slimfaas_kube_objects::workload::rollout::TemplateHash;
+use slimfaas_kube_objects::workload::record::{ObjectRecord, TemplateRecord};
 use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::problem::Problem;
 use slimfaas_model::spec::FunctionSpec;
@@ -66,6 +65,9 @@ impl WorkloadIndex {
         };
         let stored = &tracked.workload;
         workload.observed_template = stored.observed_template;
+        if workload.template != stored.template {
+            workload.observed_template.failed = None;
+        }
 
         // The spec in a status-only update may predate a scale request that is already stored
         // here, so the stored replicas are kept.
@@ -123,10 +125,10 @@ impl WorkloadIndex {
         }
     }
 
-    /// Records that all pods of a template have been ready.
-    pub(crate) fn note_ready(&mut self, uid: &Uid, template: TemplateHash) {
+    /// Records the outcome of a rollout.
+    pub(crate) fn note_rollout(&mut self, uid: &Uid, outcome: TemplateRecord) {
         if let Some(tracked) = self.by_uid.get_mut(uid) {
-            tracked.workload.observed_template = Some(KnownTemplate::Ready(template));
+            tracked.workload.observed_template = outcome;
         }
     }
 

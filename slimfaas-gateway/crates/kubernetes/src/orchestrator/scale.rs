@@ -14,8 +14,9 @@ use slimfaas_kube_objects::client::{CONFLICT, NOT_FOUND, RequestError, UNPROCESS
 use slimfaas_kube_objects::object::Uid;
 use slimfaas_kube_objects::rbac;
 use slimfaas_kube_objects::workload::Workload;
+use slimfaas_kube_objects::workload::record::TemplateRecord;
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::scaling::workload::{RESTORE_NOTICE, Rollout};
+use slimfaas_model::scaling::workload::RESTORE_NOTICE;
 use slimfaas_model::spec::{FunctionSpec, Pause};
 use slimfaas_orchestrator::{ScaleError, Scaling};
 use slimfaas_platform::clock;
@@ -112,11 +113,10 @@ impl KubeOrchestrator {
         let decided = self.workload_to_stop(scaling)?;
 
         // Its pods may have been ready for less time than the reconciler waits.
-        if rollout_rules::is_rolled_out(&decided) && function.workload.rollout == Rollout::Complete
-        {
+        if rollout_rules::is_rolled_out(&decided) && !function.workload.rollout.is_open() {
             self.index_mut()
                 .workloads
-                .note_ready(&decided.uid, decided.template);
+                .note_rollout(&decided.uid, TemplateRecord::of_ready(decided.template));
         }
 
         // Before the last pod stops, its Services must route to the gateways, which hold the

@@ -1,9 +1,12 @@
-//! The Jobs and CronJobs of groups: a Job delays the stop, and a CronJob is suspended during sleep.
-//! Pure.
+//! The Jobs and CronJobs of groups. Pure.
+//!
+//! A Job delays the stop. A CronJob that is due at most once a day runs on time, except during
+//! `Off`. Any other is also suspended during sleep and `OnClick`. Missed runs are skipped.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use chrono::{DateTime, TimeDelta, Timelike, Utc};
 use k8s_openapi::api::batch::v1::{CronJob, Job};
 use k8s_openapi::api::core::v1::PodTemplateSpec;
 use kube::ResourceExt;
@@ -15,14 +18,27 @@ use slimfaas_kube_objects::object::{FIELD_MANAGER, Uid};
 use slimfaas_kube_objects::workload::writers::Declarations;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::scaling::group::{GroupId, GroupPhase};
+use slimfaas_model::scaling::schedule::{CalendarState, Schedule, WakeMode};
+use slimfaas_model::time::cron_job::CronJobTiming;
 
 use crate::record_rules::{Echo, RecordAction, SleepObject};
+
+/// Time before `Off` at which daily CronJobs are suspended, since a run may be due at its very start.
+const SUSPENSION_LEAD: TimeDelta = TimeDelta::seconds(30);
+/// Minutes after `Off` in which a daily run that was due since its end still starts. They cover a
+/// change of the leader.
+const LATE_MINUTES_MAX: i64 = 5;
+
+/// Age from which a run is reported as missed. The scaler needs a moment to notice the end of `Off`.
+const REPORT_DELAY_SECONDS: i64 = 2;
 
 /// A Job or a CronJob, with the parts of its pod template that decide its group.
 #[derive(Clone, Debug)]
 pub(crate) struct BatchObject {
     pub(crate) uid: Uid,
     pub(crate) id: FunctionId,
+    /// The CronJob of a Job, or the operator of a CronJob.
+    pub(crate) controller: Option<Uid>,
     annotations: BTreeMap<String, String>,
     is_infrastructure: bool,
 }
@@ -33,10 +49,13 @@ impl BatchObject {
             return None;
         }
 
+        let mut owners = object.owner_references().iter();
+        let controller = owners.find(|owner| owner.controller == Some(true));
         let pod = template.metadata.clone().unwrap_or_default();
         Some(Self {
             uid: object.uid()?.into(),
             id: FunctionId::new(&object.namespace()?, &object.name_any()),
+            controller: controller.map(|owner| owner.uid.as_str().into()),
             annotations: annotations::relevant(&pod.annotations.unwrap_or_default()),
             is_infrastructure: annotations::is_infrastructure(&pod.labels.unwrap_or_default()),
         })
@@ -81,13 +100,14 @@ pub(crate) struct CronJobFacts {
     pub(crate) state: SleepObject,
     /// A gateway's patch is still listed in `managedFields`.
     has_own_fields: bool,
-    /// An operator owns the CronJob, and would undo a suspension.
-    has_controller: bool,
+    pub(crate) timing: CronJobTiming,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum CronJobAction {
     Suspend,
+    /// Sets `status.lastScheduleTime` to these Unix seconds, and resumes the CronJob.
+    SkipAndResume(i64),
     /// Resumes the CronJob, or removes its record.
     Restore(RecordAction),
     /// Removes the gateway from `managedFields`.
@@ -101,7 +121,56 @@ pub(crate) enum CronJobGroup {
     None,
     /// The Namespace cannot be read, or the scaler has not decided yet.
     Unknown,
-    InPhase(GroupPhase),
+    InPhase(GroupPhase, OffPeriod),
+}
+
+impl CronJobGroup {
+    /// Evaluates the `phase` and the `calendar` of a group, and the `schedules` of its members.
+    pub(crate) fn at(
+        now: DateTime<Utc>,
+        mut phase: GroupPhase,
+        calendar: CalendarState,
+        schedules: &[&Schedule],
+    ) -> Self {
+        // A daily Job or a release resumes no frequent CronJob, whose Jobs would delay the stop.
+        if calendar.mode.is_off() {
+            phase = GroupPhase::Asleep;
+        }
+        Self::InPhase(phase, OffPeriod::at(now, calendar, schedules))
+    }
+}
+
+/// The position of a group relative to its nearest `Off` period.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum OffPeriod {
+    Distant,
+    /// The period has begun, or begins within [`SUSPENSION_LEAD`].
+    InForce,
+    /// The period has just ended, at these Unix seconds.
+    Ended(i64),
+}
+
+impl OffPeriod {
+    fn at(now: DateTime<Utc>, calendar: CalendarState, schedules: &[&Schedule]) -> Self {
+        let is_off = |time| {
+            let modes = schedules
+                .iter()
+                .filter_map(|schedule| schedule.mode_at(time));
+            modes.max() == Some(WakeMode::Off)
+        };
+        let imminent_change = calendar.until.filter(|end| *end - now <= SUSPENSION_LEAD);
+        if calendar.mode == WakeMode::Off || imminent_change.is_some_and(is_off) {
+            return Self::InForce;
+        }
+
+        // Periods end on full minutes. One that a hold overrides has not ended.
+        let this_minute = now - TimeDelta::seconds(now.second().into());
+        let end = (0..LATE_MINUTES_MAX)
+            .map(|minutes| this_minute - TimeDelta::minutes(minutes))
+            .take_while(|minute| !is_off(*minute))
+            .find(|minute| is_off(*minute - TimeDelta::minutes(1)));
+        end.map_or(Self::Distant, |end| Self::Ended(end.timestamp()))
+    }
 }
 
 impl CronJobFacts {
@@ -129,14 +198,34 @@ impl CronJobFacts {
             record: None,
         };
 
+        let status = cron_job.status.as_ref();
+        let last_run = status
+            .and_then(|status| status.last_schedule_time.as_ref())
+            .or(cron_job.metadata.creation_timestamp.as_ref())
+            .map_or(0, |time| time.0.as_second());
+
         let mut entries = cron_job.managed_fields().iter();
-        let mut owners = cron_job.owner_references().iter();
         Some(Self {
             object,
             state,
             has_own_fields: entries.any(|entry| entry.manager.as_deref() == Some(FIELD_MANAGER)),
-            has_controller: owners.any(|owner| owner.controller == Some(true)),
+            timing: CronJobTiming::new(&spec.schedule, spec.time_zone.as_deref(), last_run),
         })
+    }
+
+    /// Returns whether a gateway's suspension has cost the CronJob a run before `now`.
+    pub(crate) fn has_missed_run(&self, group: CronJobGroup, now: i64) -> bool {
+        self.state.replicas == 0
+            && self.state.recorded_sleep().is_some()
+            && self.timing.next_run <= self.missed_until(group, now - REPORT_DELAY_SECONDS)
+    }
+
+    /// Returns the time up to which the runs of the suspended CronJob count as missed.
+    fn missed_until(&self, group: CronJobGroup, now: i64) -> i64 {
+        match group {
+            CronJobGroup::InPhase(_, OffPeriod::Ended(end)) if self.timing.is_daily => end - 1,
+            _ => now,
+        }
     }
 
     /// Decides the write that the state of the CronJob's `group` calls for, at `now` in Unix seconds.
@@ -150,9 +239,12 @@ impl CronJobFacts {
     ) -> Option<CronJobAction> {
         let may_run = match group {
             CronJobGroup::Unknown => return None,
+            CronJobGroup::None => true,
+            // An operator would undo the suspension.
+            _ if self.object.controller.is_some() => true,
+            CronJobGroup::InPhase(_, off) if self.timing.is_daily => off != OffPeriod::InForce,
             // A group whose members all stay up does not sleep, and is left alone.
-            CronJobGroup::None | CronJobGroup::InPhase(GroupPhase::Idle) => true,
-            CronJobGroup::InPhase(phase) => phase.is_up() || self.has_controller,
+            CronJobGroup::InPhase(phase, _) => phase.is_up() || phase == GroupPhase::Idle,
         };
 
         let state = &self.state;
@@ -164,7 +256,10 @@ impl CronJobFacts {
         }
 
         match state.decide_restore(gateway, echo)? {
-            action @ RecordAction::Restore(_) if may_run => Some(CronJobAction::Restore(action)),
+            action @ RecordAction::Restore(_) if may_run => {
+                let skipped = self.timing.skip_until(self.missed_until(group, now));
+                Some(skipped.map_or(CronJobAction::Restore(action), CronJobAction::SkipAndResume))
+            }
             _ if self.has_own_fields => Some(CronJobAction::Disown),
             RecordAction::Restore(_) => None,
             action => Some(CronJobAction::Restore(action)),
@@ -178,9 +273,10 @@ mod tests {
     use slimfaas_kube_objects::fixtures::decoded;
     use slimfaas_kube_objects::workload::record::ObjectRecord;
 
-    use super::CronJobAction::{Disown, Restore, Suspend};
+    use super::CronJobAction::{Disown, Restore, SkipAndResume, Suspend};
     use super::CronJobGroup::{InPhase, Unknown};
     use super::GroupPhase::{Asleep, Awake, Idle, Starting, Stopping};
+    use super::OffPeriod::{Distant, Ended, InForce};
     use super::*;
 
     /// Returns a CronJob whose field `suspend` belongs to `manager`, with the record of an earlier
@@ -210,25 +306,93 @@ mod tests {
         const FORGET: Option<CronJobAction> = Some(Restore(RecordAction::Remove));
 
         for (suspend, gateway, manager, group, expected) in [
-            (false, "", "helm", InPhase(Awake), None),
-            (false, "", "helm", InPhase(Stopping), Some(Suspend)),
-            (true, "own", "", InPhase(Asleep), None),
-            (true, "own", FIELD_MANAGER, InPhase(Asleep), Some(Disown)),
-            (true, "own", "", InPhase(Starting), RESUME),
-            (false, "", "helm", InPhase(Idle), None),
-            (true, "own", "", InPhase(Idle), RESUME),
+            (false, "", "helm", InPhase(Awake, Distant), None),
+            (false, "", "helm", InPhase(Stopping, Distant), Some(Suspend)),
+            (true, "own", "", InPhase(Asleep, Distant), None),
+            (
+                true,
+                "own",
+                FIELD_MANAGER,
+                InPhase(Asleep, Distant),
+                Some(Disown),
+            ),
+            (true, "own", "", InPhase(Starting, Distant), RESUME),
+            (false, "", "helm", InPhase(Idle, Distant), None),
+            (true, "own", "", InPhase(Idle, Distant), RESUME),
             (true, "own", "", CronJobGroup::None, RESUME),
             (true, "own", "", Unknown, None),
-            (true, "", "helm", InPhase(Awake), None),
+            (true, "", "helm", InPhase(Awake, Distant), None),
             (true, "other", "", CronJobGroup::None, None),
-            (true, "own", "helm", InPhase(Awake), FORGET),
-            (true, "own", "argocd-controller", InPhase(Awake), RESUME),
-            (false, "own", "", InPhase(Awake), FORGET),
-            (false, "own", "helm", InPhase(Asleep), Some(Suspend)),
+            (true, "own", "helm", InPhase(Awake, Distant), FORGET),
+            (
+                true,
+                "own",
+                "argocd-controller",
+                InPhase(Awake, Distant),
+                RESUME,
+            ),
+            (false, "own", "", InPhase(Awake, Distant), FORGET),
+            (
+                false,
+                "own",
+                "helm",
+                InPhase(Asleep, Distant),
+                Some(Suspend),
+            ),
         ] {
             let action =
                 cron_job(suspend, gateway, manager).decide(group, "own", Echo::RuledOut, 0);
             assert_eq!(action, expected, "{suspend} {gateway} {manager} {group:?}");
+        }
+    }
+
+    #[test]
+    fn suspends_a_daily_cron_job_only_for_off() {
+        let during = |mode, phase| {
+            let calendar = CalendarState { mode, until: None };
+            CronJobGroup::at(DateTime::UNIX_EPOCH, phase, calendar, &[])
+        };
+
+        for (schedule, group, expected) in [
+            ("@daily", InPhase(Asleep, Distant), None),
+            ("@daily", during(WakeMode::OnClick, Asleep), None),
+            ("@daily", during(WakeMode::Off, Asleep), Some(Suspend)),
+            ("@hourly", InPhase(Asleep, Distant), Some(Suspend)),
+            ("@hourly", InPhase(Awake, InForce), None),
+            ("@hourly", during(WakeMode::Off, Idle), Some(Suspend)),
+            ("@hourly", during(WakeMode::OnClick, Awake), Some(Suspend)),
+        ] {
+            let mut facts = cron_job(false, "", "helm");
+            facts.timing = CronJobTiming::new(schedule, None, 0);
+
+            let action = facts.decide(group, "own", Echo::RuledOut, 0);
+            assert_eq!(action, expected, "{schedule} {group:?}");
+        }
+    }
+
+    #[test]
+    fn skips_missed_runs_but_not_a_daily_one_at_the_end_of_off() {
+        const SIX: i64 = 6 * 3600;
+        const RESUME: CronJobAction = Restore(RecordAction::Restore(1));
+
+        for (schedule, group, expected) in [
+            (
+                "0 3 * * *",
+                InPhase(Asleep, Ended(SIX)),
+                SkipAndResume(SIX - 60),
+            ),
+            ("0 6 * * *", InPhase(Asleep, Ended(SIX)), RESUME),
+            ("0 6 * * *", InPhase(Starting, Distant), SkipAndResume(SIX)),
+            ("0 6 * * *", CronJobGroup::None, SkipAndResume(SIX)),
+            ("0 7 * * *", CronJobGroup::None, RESUME),
+            ("@hourly", InPhase(Starting, Ended(SIX)), SkipAndResume(SIX)),
+        ] {
+            let mut facts = cron_job(true, "own", "");
+            facts.timing = CronJobTiming::new(schedule, Some("UTC"), 0);
+
+            assert_eq!(facts.has_missed_run(group, SIX + 20), expected != RESUME);
+            let action = facts.decide(group, "own", Echo::RuledOut, SIX + 20);
+            assert_eq!(action, Some(expected), "{schedule} {group:?}");
         }
     }
 
@@ -247,7 +411,7 @@ mod tests {
 
         let facts = CronJobFacts::of(&decoded(&object)).unwrap();
         assert_eq!(
-            facts.decide(InPhase(Asleep), "own", Echo::RuledOut, 0),
+            facts.decide(InPhase(Asleep, Distant), "own", Echo::RuledOut, 0),
             None
         );
     }

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use chrono::DateTime;
 use k8s_openapi::api::apps::v1::ReplicaSet;
 use k8s_openapi::api::autoscaling::v1::Scale;
 use k8s_openapi::api::core::v1::Pod;
@@ -210,6 +211,26 @@ impl SleepClient {
         self.scale(&object, live, limit, &|| true).await
     }
 
+    /// Resumes a CronJob without the runs that were due `until` these Unix seconds. Kubernetes would
+    /// start the latest run after `status.lastScheduleTime` at once.
+    pub(super) async fn skip_and_resume(
+        &self,
+        object: &SleepObject,
+        until: i64,
+    ) -> Result<(), RequestError> {
+        let live = self.confirm(object).await?;
+        let time = DateTime::from_timestamp(until, 0).unwrap_or_default();
+        let patch = Patch::Merge(json!({
+            "metadata": {"resourceVersion": live.metadata.resource_version},
+            "status": {"lastScheduleTime": time.to_rfc3339()},
+        }));
+
+        let api = self.api(object.kind, &object.id.namespace);
+        api.patch_status(&object.id.name, &patch_params(), &patch)
+            .await?;
+        self.start(object, 1, Overlap::Allowed).await
+    }
+
     /// Suspends a CronJob or an autoscaler.
     pub(super) async fn suspend(
         &self,
@@ -223,18 +244,15 @@ impl SleepClient {
         {
             return self.stop(object, 0, &|| true).await;
         }
-        self.record_and_stop(object, gateway).await
+        self.record_and_stop(object, record_of_stop(object, gateway))
+            .await
     }
 
     async fn record_and_stop(
         &self,
         object: &SleepObject,
-        gateway: &str,
+        record: ObjectRecord,
     ) -> Result<(), RequestError> {
-        let template = object.record.as_ref().and_then(|record| record.template);
-        let sleep = object.sleep_to(0, clock::utc().timestamp());
-        let record = object.record_of(gateway, template, sleep);
-
         self.set_record(object, Some(record)).await?;
         self.stop(object, 0, &|| true).await
     }
@@ -251,10 +269,13 @@ impl SleepClient {
             return Err(RequestError::Outdated);
         }
 
+        let mut record = record_of_stop(object, gateway);
+        record.stop_undone = true;
+
         // The first aborts only gain time, since the ReplicaSet still replaces those pods.
         let (_aborted, stopped) = futures::join!(
             self.abort_unstarted(&pods),
-            self.record_and_stop(object, gateway)
+            self.record_and_stop(object, record)
         );
         stopped?;
         self.abort_unstarted(&self.pods(object, &live).await?).await
@@ -381,29 +402,30 @@ impl SleepClient {
         object: &SleepObject,
         live: &DynamicObject,
     ) -> Result<(), RequestError> {
-        let mut entries = live.managed_fields().iter();
-        let Some(own) = entries.position(|entry| entry.manager.as_deref() == Some(FIELD_MANAGER))
-        else {
-            return Ok(());
-        };
+        // A patch of the status has an entry of its own.
+        let mut remaining = live.managed_fields().len();
+        let mut operations = Vec::new();
+        for (index, entry) in live.managed_fields().iter().enumerate().rev() {
+            if entry.manager.as_deref() != Some(FIELD_MANAGER) {
+                continue;
+            }
+            let path = format!("/metadata/managedFields/{index}");
+            let manager = format!("{path}/manager");
+            operations.push(json!({"op": "test", "path": manager, "value": FIELD_MANAGER}));
 
-        // The API server ignores an empty list, and takes one with an empty entry for a reset.
-        let entry = format!("/metadata/managedFields/{own}");
-        let removal = if live.managed_fields().len() == 1 {
-            json!({"op": "replace", "path": entry, "value": {}})
-        } else {
-            json!({"op": "remove", "path": entry})
-        };
-        let test =
-            json!({"op": "test", "path": format!("{entry}/manager"), "value": FIELD_MANAGER});
+            // The API server ignores an empty list, and takes one with an empty entry for a reset.
+            remaining -= 1;
+            operations.push(match remaining {
+                0 => json!({"op": "replace", "path": path, "value": {}}),
+                _ => json!({"op": "remove", "path": path}),
+            });
+        }
 
-        self.api(object.kind, &object.id.namespace)
-            .patch(
-                &object.id.name,
-                &patch_params(),
-                &json_patch(&json!([test, removal])),
-            )
-            .await?;
+        if !operations.is_empty() {
+            let api = self.api(object.kind, &object.id.namespace);
+            let patch = json_patch(&json!(operations));
+            api.patch(&object.id.name, &patch_params(), &patch).await?;
+        }
         Ok(())
     }
 
@@ -532,6 +554,12 @@ fn scale_patch(
     patch["metadata"]["name"] = json!(&*object.id.name);
     let params = PatchParams::apply(SLEEP_FIELD_MANAGER).force();
     (params, Patch::Apply(patch))
+}
+
+fn record_of_stop(object: &SleepObject, gateway: &str) -> ObjectRecord {
+    let template = object.record.as_ref().and_then(|record| record.template);
+    let sleep = object.sleep_to(0, clock::utc().timestamp());
+    object.record_of(gateway, template, sleep)
 }
 
 /// Keeps what the writes after a confirmation need, since many of them may be waiting at once.

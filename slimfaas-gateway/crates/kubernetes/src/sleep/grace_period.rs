@@ -13,7 +13,6 @@ use std::time::Duration;
 use slimfaas_kube_objects::object::Uid;
 use slimfaas_kube_objects::pod::{PodFacts, Stage};
 use slimfaas_kube_objects::workload::Workload;
-use slimfaas_kube_objects::workload::rollout::RolloutStatus;
 
 /// The shortest grace period with which the API server still waits for the kubelet.
 const GRACE_SECONDS_MIN: u32 = 1;
@@ -89,8 +88,7 @@ pub(crate) fn is_settling(workload: &Workload, now: i64) -> bool {
     };
 
     // The record precedes the scale-down, so with its generation the watch is behind too.
-    let is_unseen =
-        workload.rollout == RolloutStatus::Unobserved || workload.generation == sleep.generation;
+    let is_unseen = workload.rollout.is_none() || workload.generation == sleep.generation;
     has_just_stopped(workload, now) && is_unseen
 }
 

@@ -23,7 +23,7 @@ use slimfaas_kube_objects::object::Uid;
 use slimfaas_kube_objects::watches;
 use slimfaas_kube_objects::watches::WatchNotice;
 use slimfaas_kube_objects::workload::Workload;
-use slimfaas_kube_objects::workload::rollout::RolloutStatus;
+use slimfaas_kube_objects::workload::record::TemplateRecord;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::scaling::group::GroupId;
 use slimfaas_model::scaling::workload::Rollout;
@@ -35,7 +35,7 @@ use tokio::time::MissedTickBehavior;
 
 use self::echo_tracker::EchoTrackers;
 use self::queues::SleepQueues;
-use self::rollout_tracker::{RolloutPods, RolloutTracker};
+use self::rollout_tracker::RolloutTracker;
 use self::stop_tracker::StopTracker;
 use super::autoscalers::{self, AutoscalerGoal};
 use super::batch::{BatchObject, CronJobFacts, CronJobGroup};
@@ -43,7 +43,7 @@ use super::client::{OrphanedRecords, SleepClient};
 use super::grace_period;
 use super::overlap::{self, Overlap};
 use super::writes::SleepWrite;
-use crate::index::records::ReconcilerFindings;
+use crate::index::records::{GroupJobs, ReconcilerFindings};
 use crate::index::{Index, operators};
 use crate::intake::{Charged, FactPurpose};
 use crate::record_rules::{self, Echo, RecordAction, SleepObject};
@@ -62,6 +62,8 @@ const DENIED_DELAY: Duration = Duration::from_mins(1);
 /// Time for which a record outlasts its object, in seconds. A forced replacement deletes the object
 /// first, and the restore of a backup creates it last.
 const ORPHAN_SECONDS: i64 = 60;
+/// Maximum number of skipped CronJobs that the history of a group names at a time.
+const SKIPPED_NAMES_MAX: usize = 8;
 
 enum BatchChange {
     RunningJob(BatchObject),
@@ -92,6 +94,8 @@ struct SleepReconciler {
     kube: Arc<KubeOrchestrator>,
     running_jobs: BTreeMap<Uid, BatchObject>,
     cron_jobs: BTreeMap<Uid, CronJobFacts>,
+    /// The state of each group that has members and CronJobs, in this pass.
+    groups: BTreeMap<GroupId, CronJobGroup>,
     rollouts: BTreeMap<Uid, RolloutTracker>,
     echoes: EchoTrackers,
     stops: StopTracker,
@@ -116,6 +120,7 @@ pub(crate) async fn run(kube: Arc<KubeOrchestrator>, mut end: Watch) {
         orphans: BTreeMap::new(),
         running_jobs: BTreeMap::new(),
         cron_jobs: BTreeMap::new(),
+        groups: BTreeMap::new(),
         rollouts: BTreeMap::new(),
         writes: SleepQueues::new(),
         generation: 0,
@@ -208,9 +213,10 @@ impl SleepReconciler {
         let kube = Arc::clone(&self.kube);
         let now = clock::utc().timestamp();
 
-        self.follow_rollouts(&kube.index(), now);
+        let outcomes = self.follow_rollouts(&kube.index(), now);
         self.stops.observe(&kube.index(), now);
-        self.publish_findings(now);
+        self.observe_cron_jobs(&kube.index());
+        self.publish_findings(&outcomes, now);
 
         for function in kube.registry.view().iter() {
             self.abort_pods(function);
@@ -253,29 +259,27 @@ impl SleepReconciler {
             .offer(&namespace, uid, write, request);
     }
 
-    fn follow_rollouts(&mut self, index: &Index, now: i64) {
+    /// Returns the new outcomes of rollouts, by workload.
+    fn follow_rollouts(&mut self, index: &Index, now: i64) -> Vec<(Uid, TemplateRecord)> {
         let mut former = std::mem::take(&mut self.rollouts);
+        let mut outcomes = Vec::new();
 
         for (workload, spec) in index.workloads.with_specs() {
-            if spec.is_none() {
+            if spec.is_none() || !RolloutTracker::is_needed(workload) {
                 continue;
             }
-            let rollout = rollout_rules::rollout(workload);
-            let Some(pods) = rollout_pods(workload, rollout) else {
-                continue;
-            };
 
             let mut tracker = former
                 .remove(&workload.uid)
                 .filter(|tracker| tracker.template == workload.template)
-                .unwrap_or_else(|| RolloutTracker::new(workload.template, now));
+                .unwrap_or_else(|| RolloutTracker::new(workload, now));
             let failure = index.start_failure(&workload.id, now);
-            tracker.observe(pods, failure.as_ref(), now);
-            if workload.rollout == RolloutStatus::Replacing {
-                tracker.observe_old_pods();
+            let outcome = tracker.observe(workload, failure.as_ref(), now);
+            if outcome != workload.observed_template {
+                outcomes.push((Uid::clone(&workload.uid), outcome));
             }
 
-            let has_failed = tracker.has_failed || rollout == Rollout::Failed;
+            let has_failed = outcome.failed == Some(workload.template);
             if has_failed && !tracker.is_failure_reported && self.kube.is_leader() {
                 tracker.is_failure_reported = true;
                 tracing::warn!(function = %workload.id, "rollout failed; keeping the workload up");
@@ -285,51 +289,26 @@ impl SleepReconciler {
             }
             self.rollouts.insert(Uid::clone(&workload.uid), tracker);
         }
+        outcomes
     }
 
     fn collect_findings(&self, index: &Index, now: i64) -> ReconcilerFindings {
-        let mut findings = ReconcilerFindings {
+        ReconcilerFindings {
             unmanaged_owners: index.unmanaged_owners(),
             stalled_stops: self.stops.stalled(now),
-            ..ReconcilerFindings::default()
-        };
-        for (uid, tracker) in self
-            .rollouts
-            .iter()
-            .filter(|(_, tracker)| tracker.has_failed)
-        {
-            findings
-                .failed_rollouts
-                .insert(Uid::clone(uid), tracker.template);
-            if tracker.fallbacks_left == 0 {
-                findings.without_fallback.insert(Uid::clone(uid));
-            }
+            jobs: self.collect_jobs(index, now),
         }
-        for job in self.running_jobs.values() {
-            if let Some(group) = job.group(index.namespaces.annotations(&job.id.namespace)) {
-                findings
-                    .running_jobs
-                    .insert(group, Arc::clone(&job.id.name));
-            }
-        }
-        findings
     }
 
     /// Shows the outcomes of rollouts and the running Jobs in the registry.
-    fn publish_findings(&mut self, now: i64) {
-        let mut index = self.kube.index_mut();
-        let succeeded: Vec<_> = self
-            .rollouts
-            .extract_if(.., |_, tracker| tracker.has_succeeded(now))
-            .collect();
-        for (uid, tracker) in &succeeded {
-            index.workloads.note_ready(uid, tracker.template);
+    fn publish_findings(&self, outcomes: &[(Uid, TemplateRecord)], now: i64) {
+        for (uid, outcome) in outcomes {
+            self.kube.index_mut().workloads.note_rollout(uid, *outcome);
         }
-        drop(index);
 
         let findings = self.collect_findings(&self.kube.index(), now);
         let mut index = self.kube.index_mut();
-        if index.findings == findings && succeeded.is_empty() {
+        if index.findings == findings && outcomes.is_empty() {
             return;
         }
         index.findings = findings;
@@ -399,19 +378,13 @@ impl SleepReconciler {
     }
 
     fn plan_cron_job_writes(&mut self, index: &Index, now: i64) -> Vec<(Uid, SleepWrite)> {
-        let states = self.group_states();
-
         let mut writes = Vec::new();
-        for (uid, cron_job) in &mut self.cron_jobs {
-            let record = index.records.get(SleepKind::CronJob, &cron_job.object.id);
-            cron_job.state.record = record.cloned();
+        for (uid, cron_job) in &self.cron_jobs {
             let echo = self.echoes.observe(&cron_job.state, now);
 
             let namespace = &cron_job.object.id.namespace;
-            let group = cron_job
-                .object
-                .group(index.namespaces.annotations(namespace));
-            let state = match group.and_then(|group| states.get(&group)) {
+            let group = group_of(&cron_job.object, index);
+            let state = match group.and_then(|group| self.groups.get(&group)) {
                 Some(state) => *state,
                 None if index.knows(namespace) => CronJobGroup::None,
                 None => CronJobGroup::Unknown,
@@ -425,19 +398,52 @@ impl SleepReconciler {
         writes
     }
 
-    /// Returns the state of each group that has members.
-    fn group_states(&self) -> BTreeMap<GroupId, CronJobGroup> {
-        let mut states = BTreeMap::new();
-        for function in self.kube.registry.view().iter() {
-            if let Some(group) = function.group() {
-                let phase = function.group_phase();
-                states.insert(
-                    group,
-                    phase.map_or(CronJobGroup::Unknown, CronJobGroup::InPhase),
-                );
+    /// Reads the record of each CronJob, and the state of its group.
+    fn observe_cron_jobs(&mut self, index: &Index) {
+        let mut unread = self.kube.registry.view().groups();
+        self.groups.clear();
+
+        for cron_job in self.cron_jobs.values_mut() {
+            let record = index.records.get(SleepKind::CronJob, &cron_job.object.id);
+            cron_job.state.record = record.cloned();
+            if let Some(group) = group_of(&cron_job.object, index)
+                && let Some(members) = unread.remove(&group)
+            {
+                let state = group_state(&members).unwrap_or(CronJobGroup::Unknown);
+                self.groups.insert(group, state);
             }
         }
-        states
+    }
+
+    fn collect_jobs(&self, index: &Index, now: i64) -> BTreeMap<GroupId, GroupJobs> {
+        let mut groups = BTreeMap::<_, GroupJobs>::new();
+        for job in self.running_jobs.values() {
+            let Some(group) = group_of(job, index) else {
+                continue;
+            };
+            let jobs = groups.entry(group).or_default();
+            jobs.running = Some(Arc::clone(&job.id.name));
+
+            let owner = job
+                .controller
+                .as_ref()
+                .and_then(|uid| self.cron_jobs.get(uid));
+            if owner.is_some_and(|cron_job| cron_job.timing.is_daily) {
+                jobs.daily = Some(Arc::clone(&job.id.name));
+            }
+        }
+
+        for cron_job in self.cron_jobs.values() {
+            if let Some(group) = group_of(&cron_job.object, index)
+                && let Some(state @ CronJobGroup::InPhase(..)) = self.groups.get(&group)
+                && cron_job.has_missed_run(*state, now)
+            {
+                let skipped = &mut groups.entry(group).or_default().skipped;
+                skipped.push(Arc::clone(&cron_job.object.id.name));
+                skipped.truncate(SKIPPED_NAMES_MAX);
+            }
+        }
+        groups
     }
 
     fn plan_workload_write(
@@ -467,8 +473,17 @@ impl SleepReconciler {
         if object.is_stop_pending(now) {
             return None;
         }
-        if spec.is_some() && is_started_early(index, workload) {
-            return Some(SleepWrite::PostponeStart(object));
+        if let Some(spec) = spec {
+            if is_started_early(index, workload) {
+                return Some(SleepWrite::PostponeStart(object));
+            }
+
+            let risk = index.claims.risk(workload, spec);
+            let owner = workload.as_owner();
+            let pods = index.pods.owned_by(&owner);
+            if let Some(record) = overlap::decide_record(workload, risk, pods, now) {
+                return Some(SleepWrite::WriteRecord(object, record));
+            }
         }
 
         let gateway = &self.kube.options.namespace;
@@ -486,8 +501,11 @@ impl SleepReconciler {
             return Some(SleepWrite::of(object, action, overlap));
         }
 
-        let needs_fallback = self.rollouts.get(&workload.uid)?.needs_fallback();
-        let has_old_pods = workload.rollout != RolloutStatus::Updated;
+        let needs_fallback = self
+            .rollouts
+            .get(&workload.uid)?
+            .needs_fallback(workload, now);
+        let has_old_pods = workload.rollout != Some(Rollout::Complete);
         if !needs_fallback || has_old_pods || overlap == Overlap::Excluded {
             return None;
         }
@@ -590,20 +608,23 @@ impl SleepReconciler {
     }
 }
 
+fn group_of(object: &BatchObject, index: &Index) -> Option<GroupId> {
+    object.group(index.namespaces.annotations(&object.id.namespace))
+}
+
+/// Returns `None` until the scaler has decided for the group of these members.
+fn group_state(members: &[Arc<Function>]) -> Option<CronJobGroup> {
+    let decision = members.first()?.live.decision();
+    let specs = members.iter().map(|member| &member.spec);
+    let mut schedules: Vec<_> = specs.filter_map(|spec| spec.schedule.as_ref()).collect();
+    schedules.dedup();
+
+    let now = clock::utc();
+    let phase = decision.group.as_ref()?.phase;
+    Some(CronJobGroup::at(now, phase, decision.calendar, &schedules))
+}
+
 fn is_started_early(index: &Index, workload: &Workload) -> bool {
     index.claims.excludes_overlap(workload)
         && overlap::is_started_early(workload, index.pods.owned_by(&workload.as_owner()))
-}
-
-/// Returns the state of a workload's pods, or `None` if there is no rollout to track.
-fn rollout_pods(workload: &Workload, rollout: Rollout) -> Option<RolloutPods> {
-    if rollout_rules::is_rolled_out(workload) && !rollout_rules::has_been_ready(workload) {
-        Some(RolloutPods::RolledOut)
-    } else if rollout == Rollout::Complete || workload.replicas_requested == 0 {
-        None
-    } else if workload.replicas_ready == 0 {
-        Some(RolloutPods::NoneReady)
-    } else {
-        Some(RolloutPods::SomeReady)
-    }
 }

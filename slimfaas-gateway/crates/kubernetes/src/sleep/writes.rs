@@ -22,6 +22,7 @@ pub(super) enum SleepWrite {
     PostponeStart(SleepObject),
     StartFormerVersion(SleepObject, TemplateHash),
     Suspend(SleepObject),
+    SkipAndResume(SleepObject, i64),
     Disown(SleepObject),
     DeletePod(PodDeletion),
 }
@@ -38,6 +39,7 @@ impl SleepWrite {
     pub(super) fn of_cron_job(object: SleepObject, action: CronJobAction) -> Self {
         match action {
             CronJobAction::Suspend => Self::Suspend(object),
+            CronJobAction::SkipAndResume(until) => Self::SkipAndResume(object, until),
             CronJobAction::Restore(action) => Self::of(object, action, Overlap::Allowed),
             CronJobAction::Disown => Self::Disown(object),
         }
@@ -59,6 +61,7 @@ impl SleepWrite {
             | Self::PostponeStart(object)
             | Self::StartFormerVersion(object, _)
             | Self::Suspend(object)
+            | Self::SkipAndResume(object, _)
             | Self::Disown(object) => &object.id.namespace,
             Self::Prune(orphans) => &orphans.namespace,
             Self::DeletePod(pod) => &pod.namespace,
@@ -74,6 +77,7 @@ impl SleepWrite {
             Self::RemoveRecord(_)
             | Self::Prune(_)
             | Self::Start(..)
+            | Self::SkipAndResume(..)
             | Self::StartFormerVersion(..)
             | Self::Disown(_)
             | Self::DeletePod(_) => false,
@@ -111,6 +115,9 @@ impl SleepWrite {
                 format!("start the last working version of {}", object.id)
             }
             Self::Suspend(object) => format!("suspend {} {}", object.kind.as_str(), object.id),
+            Self::SkipAndResume(object, _) => {
+                format!("resume CronJob {} without its missed runs", object.id)
+            }
             Self::Disown(object) => format!(
                 "give up the fields of {} {}",
                 object.kind.as_str(),
@@ -138,6 +145,7 @@ impl SleepWrite {
                 client.start_former_version(&object, template).await
             }
             Self::Suspend(object) => client.suspend(&object, &gateway).await,
+            Self::SkipAndResume(object, until) => client.skip_and_resume(&object, until).await,
             Self::Disown(object) => client.disown(&object).await,
             Self::DeletePod(pod) => client.delete_pod(&pod).await,
         }

@@ -32,7 +32,7 @@ use slimfaas_kube_objects::watches::{
 };
 use slimfaas_kube_objects::wishes::{NamespaceWishes, WISHES};
 use slimfaas_kube_objects::workload::Workload;
-use slimfaas_kube_objects::workload::claims::SharedClaim;
+use slimfaas_kube_objects::workload::claims::ClaimFacts;
 use slimfaas_kube_objects::workload::record::{NamespaceRecords, RECORDS};
 use slimfaas_model::function::{CustomKind, WorkloadKind};
 use slimfaas_model::problem::Problem;
@@ -66,7 +66,7 @@ pub(crate) enum Change {
     Pod(Box<PodFacts>),
     Records(Box<NamespaceRecords>),
     Wishes(Box<NamespaceWishes>),
-    Claim(Box<SharedClaim>),
+    Claim(Box<ClaimFacts>),
     Autoscaler(Box<AutoscalerFacts>),
     Budget(Box<BudgetFacts>),
     Service(Box<ServiceFacts>),
@@ -284,7 +284,7 @@ impl WatchedKind {
                 Change::Wishes,
             ),
             Self::Claims => {
-                let read = |claim| SharedClaim::of(&claim);
+                let read = |claim| ClaimFacts::of(&claim);
                 self.follow(intake, api(client, scope), read, Change::Claim)
             }
             Self::Autoscalers => self.follow(

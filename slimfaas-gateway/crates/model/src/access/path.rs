@@ -79,6 +79,11 @@ impl<'a> RequestPath<'a> {
         }
     }
 
+    /// Returns the path as the client has sent it.
+    pub const fn as_str(&self) -> &'a str {
+        self.raw
+    }
+
     /// Returns whether any server could resolve this path to one that starts with the text of
     /// `prefix`.
     pub fn may_be_below(&self, prefix: &PathPrefix) -> bool {

@@ -2,6 +2,10 @@
 
 use crate::problem::Problem;
 
+/// The remedies for a [`ClaimRisk`](super::ClaimRisk).
+pub const CLAIM_RISK_ADVICE: &str = "use a StatefulSet or a ReadWriteOncePod claim, or accept the \
+    risk with SlimFaas/SafeToStop: \"true\"; see docs/guides/groups.md#deployments-with-a-claim";
+
 /// A feature that a function asks for, and does not get.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Conflict {
@@ -112,11 +116,25 @@ pub enum Conflict {
     /// The owner has not consented to a loss of data.
     #[error(
         "it stays up, because a stop would lose data: {0}; {remedy}, or {consent} with \
-         SlimFaas/Disposable: \"true\" on the workload, its pod template or its group's Namespace",
+         SlimFaas/SafeToStop: \"true\" on the workload, its pod template or its group's Namespace",
         remedy = .0.remedy(),
         consent = .0.consent()
     )]
     LosesData(DataLoss),
+    /// The pods of a StatefulSet may need a running peer to find each other.
+    #[error(
+        "it stays up, because its pods may be a cluster that does not form again after all of \
+         them were down; if it survives a scale to zero and back, confirm that with \
+         SlimFaas/SafeToStop: \"true\" on the workload"
+    )]
+    MayBeCluster,
+    /// Each further stop would risk two writers on one volume.
+    #[error(
+        "it stays up, because another client has undone its stop, which can put two pods on its \
+         volume; {}",
+        CLAIM_RISK_ADVICE
+    )]
+    StopUndone,
     /// A drain deletes a pod before the scale-down, so a replacement would run beside it.
     #[error(
         "the pods keep their own grace period, since a drain would start a second pod despite the \
@@ -167,7 +185,7 @@ impl Conflict {
             | Self::BudgetBlocksDrain(_)
             | Self::ProbeCallsPod(_) => "SlimFaas/FreezeSeconds",
             Self::RequestsKept(_) => "SlimFaas/ReleaseRequests",
-            Self::LosesData(_) => "SlimFaas/Disposable",
+            Self::LosesData(_) | Self::MayBeCluster | Self::StopUndone => "SlimFaas/SafeToStop",
             Self::Operated(_) => "SlimFaas/Group",
             Self::Mesh { annotation, .. } => annotation,
         }
@@ -324,7 +342,7 @@ impl DataLoss {
         }
     }
 
-    /// Returns what the owner declares with `SlimFaas/Disposable`, as an imperative.
+    /// Returns what the owner declares with `SlimFaas/SafeToStop`, as an imperative.
     fn consent(&self) -> &'static str {
         match self {
             Self::Sealed(_) => "confirm that it has auto-unseal",

@@ -62,6 +62,8 @@ pub struct WorkloadTraits<'a> {
     pub can_surge: bool,
     /// No new pod may run while an old one terminates, because of `Recreate` or an exclusive claim.
     pub excludes_overlap: bool,
+    /// The risk of a start by another client during a stop.
+    pub claim_risk: ClaimRisk,
     /// Number of pods that have a name of their own in a headless Service.
     pub named_pods: u32,
     /// The ways in which other controllers react to scaling.
@@ -70,6 +72,17 @@ pub struct WorkloadTraits<'a> {
     pub pod_release_conflict: Option<&'a ReleaseConflict>,
     /// Name of a PodDisruptionBudget that would allow no eviction of the frozen pods.
     pub blocking_budget: Option<&'a str>,
+}
+
+/// The risk that another client starts a pod while a stopped one still writes to the same claim.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ClaimRisk {
+    /// There is no exclusive claim, Kubernetes prevents a second pod, or the owner has consented.
+    None,
+    /// The gateway could only race the kubelet to take that start back.
+    Possible,
+    /// A client has undone an earlier stop, and would probably undo the next one.
+    Provoked,
 }
 
 /// The properties of a workload that decide what scaling it down sets off.

@@ -4,11 +4,13 @@ use std::time::Duration;
 
 use super::conflict::{Conflict, DataLoss, FreezeConflict, ReleaseConflict};
 use super::input::{
-    AgentSupport, PlanInput, PodData, PodTraits, ResizeTraits, ServiceSupport, WorkloadTraits,
+    AgentSupport, ClaimRisk, PlanInput, PodData, PodTraits, ResizeTraits, ServiceSupport,
+    WorkloadTraits,
 };
 use super::mesh;
 use super::traffic::{TrafficPath, conflict_without_service};
 use crate::scaling::group::{DEFAULT_GRACE_PERIOD, EXTENDED_GRACE_PERIOD};
+use crate::spec::FunctionSpec;
 
 /// The steps by which an idle function goes to sleep, in their order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,6 +26,8 @@ pub struct SleepMethod {
     pub keeps_group_up: bool,
     /// The pods can write to a volume claim.
     pub has_claim: bool,
+    /// The risk of a start by another client during a stop.
+    pub claim_risk: ClaimRisk,
     /// A Service leads callers other than scrapers to the pods.
     pub has_service: bool,
     /// The grace period of the pods when they stop for sleep.
@@ -70,6 +74,7 @@ pub(super) fn resolve(
             scale_to_zero: ScaleToZero::AtOnce,
             keeps_group_up: false,
             has_claim: false,
+            claim_risk: ClaimRisk::None,
             has_service: false,
             drain: PodDrain::None,
         };
@@ -91,6 +96,7 @@ pub(super) fn resolve(
         scale_to_zero,
         keeps_group_up: is_behind_mesh && input.spec.group.is_some(),
         has_claim: workload.pod.has_claim,
+        claim_risk: workload.claim_risk,
         has_service: has_service(input, workload),
         drain: resolve_drain(input, workload, conflicts),
     }
@@ -105,25 +111,42 @@ fn harm_of_stopping(input: &PlanInput<'_>, workload: WorkloadTraits<'_>) -> Opti
         return Some(Conflict::Operated(controller.clone()));
     }
 
-    if spec.is_disposable {
-        return None;
+    if spec.is_safe_to_stop {
+        None
+    } else if let Some(loss) = data_loss(spec, workload) {
+        Some(Conflict::LosesData(loss))
+    } else if may_be_cluster(spec, workload) {
+        Some(Conflict::MayBeCluster)
+    } else if workload.claim_risk == ClaimRisk::Provoked {
+        Some(Conflict::StopUndone)
+    } else {
+        None
     }
+}
+
+fn may_be_cluster(spec: &FunctionSpec, workload: WorkloadTraits<'_>) -> bool {
+    // The replicas that the gateway adds for load say nothing about the application.
+    let pods = match spec.scale {
+        Some(_) => workload.named_pods.min(spec.replicas_at_start),
+        None => workload.named_pods,
+    };
+    pods > 1 && !workload.lifecycle.stops_by_operator
+}
+
+fn data_loss(spec: &FunctionSpec, workload: WorkloadTraits<'_>) -> Option<DataLoss> {
+    let lifecycle = workload.lifecycle;
     if lifecycle.deletes_claims {
-        return Some(Conflict::LosesData(DataLoss::ClaimsDeleted));
+        return Some(DataLoss::ClaimsDeleted);
     }
 
-    // Plain functions are written to be stopped, so a guess does not keep them up.
+    // Plain functions are written to be stopped, so a guess about data does not keep them up.
     if !spec.wakes_on_service {
         return None;
     }
     match &workload.pod.data {
-        PodData::Lost(loss) => Some(Conflict::LosesData(loss.clone())),
-        PodData::Unknown if lifecycle.has_stable_pods => {
-            Some(Conflict::LosesData(DataLoss::NoClaim))
-        }
-        PodData::KeptByPodName if !lifecycle.has_stable_pods => {
-            Some(Conflict::LosesData(DataLoss::PodNameChanges))
-        }
+        PodData::Lost(loss) => Some(loss.clone()),
+        PodData::Unknown if lifecycle.has_stable_pods => Some(DataLoss::NoClaim),
+        PodData::KeptByPodName if !lifecycle.has_stable_pods => Some(DataLoss::PodNameChanges),
         PodData::Unknown | PodData::Kept | PodData::KeptByPodName => None,
     }
 }
@@ -325,7 +348,6 @@ impl ResizeTraits {
 mod tests {
     use super::*;
     use crate::plan::WorkloadLifecycle;
-    use crate::spec::FunctionSpec;
 
     #[test]
     fn a_member_is_drained_by_default_only_if_the_gateways_may_delete_pods() {
@@ -338,6 +360,7 @@ mod tests {
             pod: &PodTraits::default(),
             can_surge: true,
             excludes_overlap: false,
+            claim_risk: ClaimRisk::None,
             pod_release_conflict: None,
             blocking_budget: None,
             named_pods: 0,
@@ -354,6 +377,24 @@ mod tests {
             let mut input = PlanInput::standalone(&spec);
             input.gateway.services = services;
             assert_eq!(resolve_drain(&input, workload, &mut Vec::new()), expected);
+        }
+
+        let mut input = PlanInput::standalone(&spec);
+        input.gateway.services = ServiceSupport::Available;
+        let with_own_period = WorkloadTraits {
+            pod: &PodTraits {
+                grace_period: Some(Duration::from_secs(1)),
+                ..PodTraits::default()
+            },
+            ..workload
+        };
+        let recreated = WorkloadTraits {
+            excludes_overlap: true,
+            ..workload
+        };
+        for workload in [with_own_period, recreated] {
+            let drain = resolve_drain(&input, workload, &mut Vec::new());
+            assert_eq!(drain, PodDrain::None);
         }
     }
 }

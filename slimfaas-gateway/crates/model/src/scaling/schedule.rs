@@ -1,11 +1,13 @@
 //! The calendar of a function: periods in which it is awake or off, and times of day at which it
 //! wakes or its inactivity timeout and minimum replicas change.
 
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 use std::time::Duration;
 
-use chrono::{DateTime, NaiveDate, NaiveTime, Utc, WeekdaySet};
+use chrono::{DateTime, Datelike, NaiveDate, NaiveTime, Utc, WeekdaySet};
 use chrono_tz::Tz;
+
+use crate::time::zone;
 
 /// The settings from `SlimFaas/Schedule`, which the scaler evaluates.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,13 +23,26 @@ pub struct Schedule {
 }
 
 impl Schedule {
+    /// Returns the mode that the periods give at `instant`, or `None` if there are no periods.
+    pub fn mode_at(&self, instant: DateTime<Utc>) -> Option<WakeMode> {
+        let today = instant.with_timezone(&self.zone).date_naive();
+        for period in &self.periods {
+            let days = [today.pred_opt()?, today].into_iter();
+            let mut spans = days.filter_map(|day| period.span_on(day, self.zone));
+            if spans.any(|span| span.contains(&instant)) {
+                return Some(period.mode);
+            }
+        }
+        (!self.periods.is_empty()).then_some(WakeMode::OnDemand)
+    }
+
     /// Returns whether the schedule starts its function at any time, without a call.
     pub fn can_wake(&self) -> bool {
         let mut entries = self.entries.iter();
         let mut periods = self.periods.iter();
 
         !self.wake_ups.is_empty()
-            || entries.any(|entry| entry.overrides.has_minimum())
+            || entries.any(|entry| entry.overrides.replicas_min > Some(0))
             || periods.any(|period| period.mode == WakeMode::Awake)
     }
 }
@@ -47,12 +62,33 @@ pub struct Period {
     pub to: NaiveTime,
 }
 
+impl Period {
+    /// Returns the occurrence that begins on `day`, if there is one.
+    pub fn span_on(&self, day: NaiveDate, zone: Tz) -> Option<Range<DateTime<Utc>>> {
+        let is_listed_date = self.dates.iter().any(|dates| dates.contains(&day));
+        if !is_listed_date || !self.days.contains(day.weekday()) {
+            return None;
+        }
+
+        let last_day = if self.to > self.from {
+            day
+        } else {
+            day.succ_opt()?
+        };
+        let start = zone::instant(zone, day.and_time(self.from))?;
+        let end = zone::instant(zone, last_day.and_time(self.to))?;
+        Some(start..end)
+    }
+}
+
 /// The rule by which a function or a group wakes. The greatest one among its members applies to a
 /// group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum WakeMode {
     /// Calls neither wake it nor keep it awake.
     Off,
+    /// Like [`Self::Off`], but daily CronJobs run, and the waiting page's button sets a hold.
+    OnClick,
     /// It runs while it is used.
     #[default]
     OnDemand,
@@ -63,6 +99,11 @@ pub enum WakeMode {
 }
 
 impl WakeMode {
+    /// Returns whether calls neither wake the function nor keep it awake.
+    pub fn is_off(self) -> bool {
+        matches!(self, Self::Off | Self::OnClick)
+    }
+
     /// Returns whether the function runs even if it is not used.
     pub fn keeps_awake(self) -> bool {
         matches!(self, Self::Awake | Self::Held)
@@ -96,11 +137,4 @@ pub struct ScheduleOverrides {
     pub replicas_min: Option<u32>,
     /// Minimum replicas while the function is in use.
     pub replicas_at_start: Option<u32>,
-}
-
-impl ScheduleOverrides {
-    /// Returns whether these settings keep a replica running without calls.
-    pub fn has_minimum(self) -> bool {
-        self.replicas_min.is_some_and(|replicas| replicas > 0)
-    }
 }

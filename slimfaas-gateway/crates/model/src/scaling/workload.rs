@@ -5,6 +5,14 @@ use std::time::Duration;
 
 use super::operator::OperatedState;
 
+/// Wait for readiness, unless the workload allows more: the default progress deadline of a
+/// Deployment. A shorter startup probe does not count the time to add a node and pull the image.
+pub const STARTUP_LIMIT_MIN: Duration = Duration::from_secs(600);
+
+/// Cap on a workload's startup limit. `progressDeadlineSeconds` is turned off by its largest value,
+/// which would keep a pod that never becomes ready for ever.
+pub const STARTUP_LIMIT_MAX: Duration = Duration::from_secs(24 * 3600);
+
 /// Explains [`WorkloadState::is_being_restored`].
 pub const RESTORE_NOTICE: &str = "SlimFaas is being uninstalled or upgraded, so nothing goes to sleep; if \
     that has failed, repeat it, or remove the annotation slimfaas.io/uninstalling from its StatefulSet";
@@ -23,8 +31,8 @@ pub struct WorkloadState {
     pub is_stopped_by_owner: bool,
     /// The progress of the latest change to the pod template.
     pub rollout: Rollout,
-    /// The evidence that a start can succeed.
-    pub history: TemplateHistory,
+    /// Pods of the last working template take over if the present ones fail.
+    pub has_fallback: bool,
     /// The time that the workload allows for a start, by its progress deadline or a startup probe.
     pub startup_limit: Option<Duration>,
     /// The workload is at zero, and must not start before its stop is complete.
@@ -42,6 +50,10 @@ pub struct WorkloadState {
     pub has_network_policies: bool,
     /// Name of an unfinished Job of the member's group.
     pub running_job: Option<Arc<str>>,
+    /// Name of such a Job whose CronJob is due at most once a day. It wakes the group.
+    pub daily_job: Option<Arc<str>>,
+    /// Names of the group's CronJobs that have missed a run in their present suspension.
+    pub skipped_cron_jobs: Vec<Arc<str>>,
     /// Kinds and names of the objects in the group's namespace whose pods no gateway can stop.
     pub unmanaged_owners: Arc<[String]>,
     /// Pods of a freezable function whose node is not ready, or that do not answer after a thaw.
@@ -58,6 +70,12 @@ pub struct WorkloadState {
 }
 
 impl WorkloadState {
+    /// Returns the time for which a start that has not failed counts as progressing.
+    pub fn progress_deadline(&self) -> Duration {
+        let limit = self.startup_limit.unwrap_or_default();
+        limit.clamp(STARTUP_LIMIT_MIN, STARTUP_LIMIT_MAX)
+    }
+
     /// Returns whether a pod has the role by which a Service selects.
     pub fn has_role(&self, pod: &Arc<str>, service: &str) -> bool {
         self.operated
@@ -79,6 +97,8 @@ pub enum WakeStep {
     InitialDelay,
     /// Only the kubelet can report the pod as ready.
     Kubelet,
+    /// A pod is ready, but the StatefulSet has yet to create those that complete a majority.
+    Majority,
     /// The pod is ready, but not all nodes send connections to it yet.
     Routing,
 }
@@ -95,25 +115,23 @@ pub struct RecordedSleep {
 /// The progress of a change to the pod template. A wake with an unchanged template is no rollout.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Rollout {
-    /// The present template has become ready, or its owner has paused the rollout.
+    /// No release waits for the template, and it is not known to start: the workload was created
+    /// without replicas, or its owner has paused the rollout.
     #[default]
-    Complete,
+    Dormant,
     /// The template is new, and its pods are not ready yet. A sleeping workload has to start.
     Unfinished,
-    /// The pods of the new template have missed their deadline.
+    /// The pods of the new template cannot start, or have missed their deadline.
     Failed,
+    /// The template has replaced all others.
+    Complete,
 }
 
-/// The evidence of earlier starts of a workload.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum TemplateHistory {
-    /// The present pod template is not known to start.
-    #[default]
-    NeverReady,
-    /// The same, but if it fails, the pods of the last working one take over.
-    HasFallback,
-    /// All pods of the present template have been ready at some time.
-    ReadyBefore,
+impl Rollout {
+    /// Returns whether a release has begun, and has not succeeded.
+    pub fn is_open(self) -> bool {
+        matches!(self, Self::Unfinished | Self::Failed)
+    }
 }
 
 /// A controller that keeps objects as a repository declares them.

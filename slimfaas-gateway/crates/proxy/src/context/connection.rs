@@ -403,6 +403,15 @@ impl Connection {
             .or_else(|| self.caller_by_address.get().cloned())
     }
 
+    /// Returns the caller as `namespace/workload`, if it is known without waiting.
+    pub(crate) fn caller_name(&self) -> Option<String> {
+        let (Caller::Pod { workload, .. } | Caller::Job { job: workload }) = self.known_caller()?
+        else {
+            return None;
+        };
+        Some(format!("{}/{}", workload.namespace, workload.name))
+    }
+
     /// Counts a request for the connection's caller, which is looked up once and without waiting.
     pub(crate) fn count_call(&self, function: &Function, status: u16, at: Tick) {
         let mut cached = self.cached_counters.borrow_mut();

@@ -180,7 +180,7 @@ impl TrafficStats {
             ),
             retries: instruments.counter(
                 "slimfaas_sync_retries_total",
-                "Retries of synchronous calls, as configured by DefaultSync.",
+                "Retries of synchronous calls, just after a wake or as configured by DefaultSync.",
             ),
         }
     }

@@ -30,6 +30,7 @@ const ADDED_HEADER_BYTES: usize = 256;
 const HTTP_11_MINOR_VERSION: u8 = 1;
 
 /// The parsed head of a function call.
+#[derive(Clone)]
 pub struct FastPathRequest {
     /// The request method.
     pub method: Method,

@@ -64,6 +64,17 @@ impl Offer for Box<FastPathOffer> {
         Some(self.request.call().path)
     }
 
+    fn copy_if_safe(&self) -> Option<Self> {
+        if !self.request.method.is_safe() || self.request.length > 0 {
+            return None;
+        }
+        Some(Self::new(FastPathOffer {
+            request: self.request.clone(),
+            received_body: Bytes::new(),
+            unread_body: None,
+        }))
+    }
+
     async fn send(
         mut self,
         pool: &Rc<Pool>,

@@ -10,8 +10,8 @@ use slimfaas_registry::start::ColdStart;
 use slimfaas_registry::view::Function;
 
 use super::held_caller::{self, WaitVerdict};
-use super::wake::{self, WakePolicy};
 use super::web::affinity::Placement;
+use super::{repeat, wake};
 use crate::authorize::call::AuthorizedCall;
 use crate::context::connection::Connection;
 use crate::context::trace::{self, Trace};
@@ -42,7 +42,7 @@ pub(crate) struct Forwarded<R = UpstreamResponse> {
 }
 
 /// Waits for an endpoint and a slot, then sends the request. Retries with another endpoint while
-/// nothing was sent. A sleeping function is woken first.
+/// nothing was sent. A sleeping function is woken first, after which [`repeat`] applies.
 pub(crate) async fn forward<R: Offer>(
     connection: &Connection,
     authorized: AuthorizedCall,
@@ -56,6 +56,8 @@ pub(crate) async fn forward<R: Offer>(
     let mut function = Arc::clone(authorized.function());
     let mut failed_connects = 0;
     let mut cold_start = None;
+    // The end of the request's first wait for a wake.
+    let mut released_at = None;
 
     loop {
         if function.is_serving {
@@ -71,20 +73,17 @@ pub(crate) async fn forward<R: Offer>(
             // Boxed to keep the future of other calls small.
             let ready = Box::pin(wake::wait_as_caller(connection, &function)).await?;
             ready.record(gateway, trace);
+            if released_at.is_none() && !function.awaits_scale_down {
+                released_at = Some(Tick::of(clock::now()));
+            }
             function = ready.function;
             // A later wait that was no cold start must not erase an earlier one.
             cold_start = ready.cold_start.or(cold_start);
         }
 
-        let slot_timeout = gateway.limits.slot_timeout;
+        let timeout = gateway.limits.slot_timeout;
         let Some(slot) = placement
-            .acquire(
-                gateway,
-                &function,
-                received_at,
-                failed_connects,
-                slot_timeout,
-            )
+            .acquire(gateway, &function, received_at, failed_connects, timeout)
             .await?
         else {
             // The endpoints have left the view, so the function may have to be woken again.
@@ -94,15 +93,17 @@ pub(crate) async fn forward<R: Offer>(
 
         // The call may have waited for a wake, a slot or a retry.
         if let Some(current) = with_other_rules(connection, &authorized)? {
+            let path = request.path();
             // Boxed to keep the future of other calls small.
-            Box::pin(reauthorize(
-                connection,
-                &authorized,
-                current,
-                request.path(),
-            ))
-            .await?;
+            Box::pin(reauthorize(connection, &authorized, current, path)).await?;
         }
+
+        let since = released_at.unwrap_or(received_at);
+        let copy = if released_at.is_some() || received_at < function.reloads_until {
+            repeat::copy(connection, &function, &request, placement.kind, since)
+        } else {
+            None
+        };
 
         let timeout = response_timeout(&function, &request);
         let was_frozen = is_frozen(&function, &slot, received_at);
@@ -116,27 +117,34 @@ pub(crate) async fn forward<R: Offer>(
                 if was_frozen {
                     function.live.freezing.thawed(&slot.endpoint.pod);
                 }
-                return Ok(Forwarded {
-                    response,
-                    slot,
-                    cold_start,
-                    was_frozen,
-                });
+                if let Some(copy) = copy
+                    && let Some(pause) =
+                        repeat::pause_after(connection, &function, R::status(&response))
+                {
+                    request = copy;
+                    drop((response, slot));
+                    pause.await;
+                } else {
+                    return Ok(Forwarded {
+                        response,
+                        slot,
+                        cold_start,
+                        was_frozen,
+                    });
+                }
             }
             // The endpoint has received nothing, so it is safe to send the request again.
             Err(ForwardFailure::Unsent(unsent)) => {
                 request = unsent;
                 failed_connects += 1;
-                // A Service may take as long to route to a new pod as a wake may take.
-                let deadline =
-                    received_at + WakePolicy::for_call(&gateway.limits, &function).timeout;
-                match back_off(connection, &function, slot, failed_connects, deadline).await? {
-                    AfterRefusal::Retry => function = reload(connection, &function)?,
+                match back_off(connection, &function, slot, failed_connects, since).await? {
+                    AfterRefusal::Retry => {}
                     AfterRefusal::GiveUp => return Err(ForwardFailure::Unsent(request)),
                 }
             }
             Err(failure) => return Err(failure),
         }
+        function = reload(connection, &function)?;
     }
 }
 
@@ -220,13 +228,14 @@ enum AfterRefusal {
 
 /// Releases the slot of a refused connection, and waits until another attempt is worthwhile. A
 /// Service that does not route to its ready pods yet, a pod that has not opened a Service's port
-/// yet, and a frozen pod that is replaced unless it answers, are retried until `deadline`.
+/// yet, and a frozen pod that is replaced unless it answers, are retried for a timeout that
+/// begins at `since`.
 async fn back_off(
     connection: &Connection,
     function: &Function,
     slot: Slot,
     failed_connects: u32,
-    deadline: Tick,
+    since: Tick,
 ) -> Result<AfterRefusal, Rejection> {
     let may_wait = slot.kind() != SlotUse::Passive || connection.is_member(function);
     let awaits_port = may_wait && connection.pod_client().is_some();
@@ -258,6 +267,8 @@ async fn back_off(
     drop(slot);
 
     if failed_connects >= CONNECT_ATTEMPTS_MAX {
+        let wake_timeout = connection.gateway().limits.wake_timeout;
+        let deadline = since + wake_timeout.unwrap_or(function.spec.sync_calls.http_timeout);
         if !is_lagging || Tick::of(clock::now()) >= deadline {
             return Ok(AfterRefusal::GiveUp);
         }

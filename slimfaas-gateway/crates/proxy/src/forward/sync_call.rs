@@ -4,6 +4,8 @@ use std::net::IpAddr;
 use std::rc::Rc;
 
 use http::{HeaderMap, HeaderName, HeaderValue, Response, header, request};
+use hyper::upgrade::OnUpgrade;
+use slimfaas_model::example::describe_request;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::monitor::SCRAPE_HEADER;
 use slimfaas_model::spec::UpstreamProtocol;
@@ -17,7 +19,7 @@ use super::waking_request::{self, describe_http};
 use super::web::affinity::{Placement, Session};
 use super::web::mount::Mount;
 use super::web::no_wake::{self, PassiveReason};
-use super::web::{self, waiting_page};
+use super::web::{self, waiting_page, wake_button};
 use crate::authorize::call::AuthorizedCall;
 use crate::authorize::service::is_further_port;
 use crate::client::request_body::{BodyLimits, ClientBody, RequestBody};
@@ -35,7 +37,8 @@ use crate::upstream::upgrade;
 use crate::wire::headers;
 
 /// Answers in place of the function where its annotations say so, and forwards the call otherwise.
-/// `pending_events` counts the undelivered events of a function.
+/// `pending_events` counts the undelivered events of a function, and `hold_for_visitor` acts on a
+/// press of its wake button.
 pub(crate) async fn serve(
     authorized: AuthorizedCall,
     call: FunctionCall<'_>,
@@ -43,6 +46,7 @@ pub(crate) async fn serve(
     body: ClientBody,
     mut outcome: RequestOutcome,
     pending_events: impl FnOnce(&FunctionId) -> usize,
+    hold_for_visitor: impl AsyncFnOnce(&Function) -> Result<(), Rejection>,
 ) -> Response<Body> {
     let connection = Rc::clone(&outcome.connection);
     let gateway = connection.gateway();
@@ -65,7 +69,11 @@ pub(crate) async fn serve(
                 user_agent.map(HeaderValue::as_bytes),
             )
         });
-        outcome.record_activity(function);
+        let at = outcome.record_activity(function);
+        // A WebSocket may outlast the load under which it began.
+        if function.live.examples.is_due(at) || head.extensions.get::<OnUpgrade>().is_some() {
+            outcome.sample(&describe_request(head.method.as_str(), call.path.as_str()));
+        }
     }
 
     let mount = Mount::of(&head, call.path_offset, function.spec.web.preserves_host);
@@ -84,12 +92,15 @@ pub(crate) async fn serve(
     }
     let body = RequestBody::new(body, body_limits);
 
+    let may_get_page = waiting_page::applies(function) && !connection.role(function).is_inside();
+    if may_get_page && wake_button::is_pressed(&head) {
+        let held = hold_for_visitor(function).await;
+        return outcome.answer_or_reject(held.map(|()| wake_button::accepted()));
+    }
+
     // A browser waits only briefly for a sleeping function, and then gets the waiting page.
     let mut cold_start = None;
-    if waiting_page::applies(function)
-        && web::is_navigation(&head)
-        && !connection.role(function).is_inside()
-    {
+    if may_get_page && web::is_navigation(&head) {
         // Boxed to keep the future of other calls small.
         match Box::pin(waiting_page::wait(gateway, function, &mut outcome.trace)).await {
             Ok(ready) => {
@@ -100,6 +111,10 @@ pub(crate) async fn serve(
                 cold_start = ready.cold_start;
             }
             Err(rejection) => {
+                // The page of a healthy start must not count among the function's errors.
+                if matches!(rejection, Rejection::WakeTimeout { .. }) {
+                    outcome.function = None;
+                }
                 let page = waiting_page::from_rejection(gateway, function, rejection);
                 return outcome.answer_or_reject(page);
             }

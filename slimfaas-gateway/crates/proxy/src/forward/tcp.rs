@@ -1,5 +1,6 @@
 //! Relays the connections of a Service whose protocol is not HTTP.
 
+use std::cell::Cell;
 use std::io;
 use std::pin::pin;
 use std::rc::Rc;
@@ -10,6 +11,8 @@ use http::{HeaderName, HeaderValue, Method, StatusCode, Version};
 use slimfaas_platform::clock::Tick;
 use slimfaas_platform::net::{self, TcpStream};
 use slimfaas_registry::view::{Endpoint, Function};
+use tokio::io::{AsyncRead, AsyncWrite, split};
+use tokio_util::io::InspectReader;
 
 use super::web::affinity::Placement;
 use super::{dispatch, held_caller, waking_request};
@@ -23,6 +26,7 @@ use crate::response::outcome::RequestOutcome;
 use crate::upstream::offer::{ForwardFailure, Offer};
 use crate::upstream::pool::Pool;
 use crate::upstream::slot::SlotUse;
+use crate::upstream::upgrade::{LINGER, copy_and_shut_down};
 
 /// Time after which a silent client counts as one of another protocol than HTTP.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -86,7 +90,7 @@ fn may_be_http(start: &[u8]) -> bool {
     }
 }
 
-/// Wakes the function, and copies bytes both ways until both sides have closed. A failure closes
+/// Wakes the function, and copies bytes both ways until the pod has closed. A failure closes
 /// the connection.
 pub(crate) async fn relay(
     mut client: TcpStream,
@@ -130,6 +134,7 @@ pub(crate) async fn relay(
     } else {
         waking_request::record(connection, &function, || "a TCP connection".to_owned());
         outcome.record_activity(&function);
+        outcome.sample("");
         SlotUse::Synchronous
     };
 
@@ -195,10 +200,7 @@ async fn connect_and_copy(
     .await?;
 
     let _open_tunnel = OpenTunnel::count(&function);
-    let mut copying = pin!(tokio::io::copy_bidirectional(
-        client,
-        &mut forwarded.response
-    ));
+    let mut copying = pin!(copy_until_closed(client, &mut forwarded.response));
     let copied = tokio::select! {
         biased; // a member's tunnel must not end as activity
         true = turns_out_member(&connection, &function) => {
@@ -213,8 +215,41 @@ async fn connect_and_copy(
         copied = &mut copying => copied,
     };
     Ok(ClosedTunnel {
-        copy_result: copied.map(drop),
+        copy_result: copied,
     })
+}
+
+/// Copies both ways. Like a direct connection, the tunnel ends when the pod closes it, even if the
+/// client keeps its socket, as a pool does.
+async fn copy_until_closed(
+    client: impl AsyncRead + AsyncWrite,
+    pod: impl AsyncRead + AsyncWrite,
+) -> io::Result<()> {
+    let (from_client, to_client) = split(client);
+    let (from_pod, to_pod) = split(pod);
+    let has_sent = Cell::new(false);
+    let from_client = InspectReader::new(from_client, |_| has_sent.set(true));
+    let mut up = pin!(copy_and_shut_down(from_client, to_pod));
+    let mut down = pin!(copy_and_shut_down(from_pod, to_client));
+
+    tokio::select! {
+        biased; // the pod's last data is forwarded before a failure of the other direction
+        result = &mut down => result?,
+        result = &mut up => {
+            result?;
+            return down.await;
+        }
+    }
+
+    // The pod may have closed only its own direction, and still read an upload.
+    loop {
+        has_sent.set(false);
+        match tokio::time::timeout(LINGER, &mut up).await {
+            Ok(result) => return result,
+            Err(_elapsed) if has_sent.get() => {}
+            Err(_elapsed) => return Ok(()),
+        }
+    }
 }
 
 /// Waits for the identity of the client, which may be a new pod. Returns whether it is a member.
@@ -271,6 +306,9 @@ impl Offer for TcpOffer {
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
+    use tokio::time::timeout;
+
     use super::*;
 
     #[test]
@@ -300,5 +338,37 @@ mod tests {
         ] {
             assert!(!may_be_http(start.as_bytes()), "{start:?}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_tunnel_that_the_pod_has_closed_lasts_only_while_the_client_sends() {
+        let (mut client, downstream) = duplex(64);
+        let (upstream, mut pod) = duplex(64);
+        let mut copying = pin!(copy_until_closed(downstream, upstream));
+        assert!(timeout(100 * LINGER, &mut copying).await.is_err());
+
+        pod.shutdown().await.unwrap();
+        for byte in 0..10 {
+            client.write_u8(byte).await.unwrap();
+            assert!(timeout(LINGER / 2, &mut copying).await.is_err());
+            assert_eq!(pod.read_u8().await.unwrap(), byte);
+        }
+
+        timeout(3 * LINGER, copying).await.unwrap().unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_that_has_closed_its_direction_gets_a_late_answer() {
+        let (mut client, downstream) = duplex(64);
+        let (upstream, mut pod) = duplex(64);
+        let mut copying = pin!(copy_until_closed(downstream, upstream));
+        client.shutdown().await.unwrap();
+        assert!(timeout(100 * LINGER, &mut copying).await.is_err());
+
+        pod.write_u8(7).await.unwrap();
+        drop(pod);
+
+        copying.await.unwrap();
+        assert_eq!(client.read_u8().await.unwrap(), 7);
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use slimfaas_config::Limits;
-use slimfaas_model::spec::Pause;
+use slimfaas_model::spec::{CallPolicy, Pause};
 use slimfaas_platform::clock::{self, Instant, Tick};
 use slimfaas_registry::start::{ColdStart, StartReceipt};
 use slimfaas_registry::view::Function;
@@ -32,11 +32,18 @@ pub(crate) struct WakePolicy {
 }
 
 impl WakePolicy {
+    /// Returns the policy of a synchronous call, which waits for as long as the start counts as
+    /// progressing. An owner who has lowered `HttpTimeout` prefers an early error.
     pub(crate) fn for_call(limits: &Limits, function: &Function) -> Self {
         let http_timeout = function.spec.sync_calls.http_timeout;
+        let timeout = if http_timeout < CallPolicy::DEFAULT_TIMEOUT {
+            http_timeout
+        } else {
+            http_timeout.max(function.workload.progress_deadline())
+        };
         Self {
             waiting_max: limits.waiting_per_function,
-            timeout: limits.wake_timeout.unwrap_or(http_timeout),
+            timeout: limits.wake_timeout.unwrap_or(timeout),
             fails_fast: true,
         }
     }

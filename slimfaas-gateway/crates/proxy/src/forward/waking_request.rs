@@ -1,7 +1,7 @@
 //! Describes the request that wakes a function, so that its owner can find a monitor or a crawler.
 
 use http::Method;
-use slimfaas_model::access::caller::Caller;
+use slimfaas_model::example::describe_request;
 use slimfaas_model::status::WakingRequest;
 use slimfaas_platform::clock;
 use slimfaas_registry::view::Function;
@@ -9,10 +9,8 @@ use slimfaas_registry::view::Function;
 use super::wake::{check_not_stopped, is_up};
 use crate::context::connection::Connection;
 
-/// Maximum number of characters that are kept of a path, and of a user agent.
+/// Maximum number of characters that are kept of a method with its path, and of a user agent.
 const PART_CHARS_MAX: usize = 90;
-/// Maximum length of a path segment that is kept. A longer one may be a token, as in a webhook's URL.
-const SEGMENT_BYTES_MAX: usize = 16;
 
 /// Records a request if it finds the function or its group asleep.
 #[inline]
@@ -26,10 +24,8 @@ pub(crate) fn record(
     }
 
     let mut text = describe();
-    if let Some(Caller::Pod { workload, .. } | Caller::Job { job: workload }) =
-        connection.known_caller()
-    {
-        text += &format!(" from {}/{}", workload.namespace, workload.name);
+    if let Some(caller) = connection.caller_name() {
+        text += &format!(" from {caller}");
     }
     let request = WakingRequest::new(clock::unix_millis(), &text);
     function.live.record_waking_request(request);
@@ -37,18 +33,10 @@ pub(crate) fn record(
 
 /// Describes an HTTP request, whose `path` has no query.
 pub(crate) fn describe_http(method: &Method, path: &str, user_agent: Option<&[u8]>) -> String {
-    let segments = path.split('/').map(|segment| {
-        if segment.len() > SEGMENT_BYTES_MAX {
-            "..."
-        } else {
-            segment
-        }
-    });
-    let path = Vec::from_iter(segments).join("/");
-
+    let request = describe_request(method.as_str(), path);
     match user_agent.map(String::from_utf8_lossy) {
-        Some(agent) => format!("{method} {path:.PART_CHARS_MAX$} ({agent:.PART_CHARS_MAX$})"),
-        None => format!("{method} {path:.PART_CHARS_MAX$}"),
+        Some(agent) => format!("{request:.PART_CHARS_MAX$} ({agent:.PART_CHARS_MAX$})"),
+        None => format!("{request:.PART_CHARS_MAX$}"),
     }
 }
 

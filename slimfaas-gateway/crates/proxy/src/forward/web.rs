@@ -5,17 +5,19 @@
 //!   directions;
 //! - `affinity`: sessions that stay with one replica;
 //! - `no_wake`: requests of monitors, which let the function sleep;
-//! - `waiting_page`: the page that a browser gets during a start.
+//! - `waiting_page`: the page that a browser gets during a start;
+//! - `wake_button`: the button on that page during an `OnClick` period.
 
 pub(crate) mod affinity;
 pub(crate) mod mount;
 pub(crate) mod no_wake;
 pub(crate) mod waiting_page;
+pub(crate) mod wake_button;
 
 use http::{Method, header, request};
 
 /// Returns whether a browser loads a page with this request. Without TLS, browsers send no fetch
-/// metadata.
+/// metadata, but they send `Upgrade-Insecure-Requests` only with navigations.
 pub(crate) fn is_navigation(head: &request::Parts) -> bool {
     let headers = &head.headers;
     if head.method != Method::GET {
@@ -25,14 +27,11 @@ pub(crate) fn is_navigation(head: &request::Parts) -> bool {
         return false;
     };
 
-    let may_navigate = headers
-        .get("sec-fetch-mode")
-        .is_none_or(|mode| mode == "navigate");
-    // `HttpURLConnection` accepts HTML by default.
-    let is_java = headers
-        .get(header::USER_AGENT)
-        .is_some_and(|agent| agent.as_bytes().starts_with(b"Java/"));
-    accepts_html(accept.as_bytes()) && may_navigate && !is_java
+    let navigates = match headers.get("sec-fetch-mode") {
+        Some(mode) => mode == "navigate",
+        None => headers.contains_key(header::UPGRADE_INSECURE_REQUESTS),
+    };
+    navigates && accepts_html(accept.as_bytes())
 }
 
 /// Returns whether a value of `Accept` names HTML. The wildcards of API clients do not count.

@@ -55,7 +55,10 @@ impl AppliedOptions {
             b"slimfaas-ordering-key" => !self.ordering,
             b"x-callback-url" => !self.callback,
             // These hold on every route.
-            b"slimfaas-discard-result" | b"slimfaas-callback" | b"slimfaas-dashboard" => false,
+            b"slimfaas-discard-result"
+            | b"slimfaas-callback"
+            | b"slimfaas-dashboard"
+            | b"slimfaas-wake" => false,
             // The name is misspelled, or only the gateway may send it.
             _ => name.starts_with(b"slimfaas-"),
         }

@@ -6,9 +6,11 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use http::{Method, Version};
+use slimfaas_model::example::{UseExample, UseState};
 use slimfaas_model::queue::call;
 use slimfaas_platform::clock::{self, Instant, Tick};
 use slimfaas_platform::drain;
+use slimfaas_registry::examples::SampledCall;
 use slimfaas_registry::view::Function;
 use slimfaas_telemetry::propagation::Carrier;
 use slimfaas_telemetry::tracer::RequestSummary;
@@ -48,6 +50,8 @@ pub(crate) struct RequestOutcome {
     is_recorded: bool,
     /// The request does not count as activity of its function.
     is_passive: bool,
+    /// Lets `slimfaas why` name the request, if it was sampled.
+    example: Option<SampledCall>,
 }
 
 /// The outcome of a response that the gateway streams itself. A client that disconnects from it is
@@ -117,19 +121,37 @@ impl RequestOutcome {
             share: None,
             is_recorded: false,
             is_passive: false,
+            example: None,
         }
     }
 
     /// Marks the request as an authorized call of `function`, which wakes it or keeps it awake.
-    pub(crate) fn record_activity(&mut self, function: &Arc<Function>) {
-        let wake = &self.connection.gateway().wake;
-        wake.called(function, Tick::of(self.started));
+    /// Returns the time of its arrival.
+    pub(crate) fn record_activity(&mut self, function: &Arc<Function>) -> Tick {
+        let at = Tick::of(self.started);
+        self.connection.gateway().wake.called(function, at);
         self.function = Some(Arc::clone(function));
         self.is_passive = false;
+        at
+    }
+
+    /// Lets `slimfaas why` name the call, after [`Self::record_activity`]. `request` is empty for a
+    /// connection that is not HTTP.
+    #[cold]
+    pub(crate) fn sample(&mut self, request: &str) {
+        if let Some(function) = &self.function {
+            let caller = self.connection.caller_name().unwrap_or_default();
+            let example = UseExample::new(UseState::Open, clock::unix_millis(), request, &caller);
+            let examples = &function.live.examples;
+            self.example = Some(examples.begin(example, Tick::of(self.started)));
+        }
     }
 
     /// Marks the request as an authorized call that must let `function` sleep.
     pub(crate) fn attribute_without_waking(&mut self, function: &Arc<Function>) {
+        if let Some(example) = self.example.take() {
+            example.discard();
+        }
         self.function = Some(Arc::clone(function));
         self.is_passive = true;
     }

@@ -30,6 +30,11 @@ pub(crate) trait Offer: Sized {
         false
     }
 
+    /// Copies a request that has a safe method (RFC 9110 §9.2.1), no body and no upgrade.
+    fn copy_if_safe(&self) -> Option<Self> {
+        None
+    }
+
     /// Sends the request and waits for the head of the response.
     async fn send(
         self,

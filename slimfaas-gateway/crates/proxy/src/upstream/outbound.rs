@@ -207,6 +207,13 @@ impl Offer for Box<Outbound> {
         self.is_untimed
     }
 
+    fn copy_if_safe(&self) -> Option<Self> {
+        if !self.head.method.is_safe() || self.has_body() || self.wants_upgrade() {
+            return None;
+        }
+        Some(self.duplicate())
+    }
+
     /// Sends the request in the endpoint's protocol. A 101 over HTTP/1.1 opens a tunnel.
     async fn send(
         mut self,

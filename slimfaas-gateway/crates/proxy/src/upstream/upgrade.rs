@@ -17,7 +17,7 @@ use crate::wire::headers;
 
 /// Time for which one side may still send after the other has closed, so that an idle peer does not
 /// keep the slot.
-const LINGER: Duration = Duration::from_secs(5);
+pub(crate) const LINGER: Duration = Duration::from_secs(5);
 
 /// Maximum wait for a function's last data after the client's direction has failed.
 const LAST_DATA: Duration = Duration::from_secs(1);
@@ -140,7 +140,7 @@ pub(crate) async fn relay(
     }
 }
 
-async fn copy_and_shut_down(
+pub(crate) async fn copy_and_shut_down(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
 ) -> io::Result<()> {

@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use slimfaas_model::agent::PodConnections;
+use slimfaas_model::agent::{PodConnections, PodWork, WorkKind};
+use slimfaas_model::example::UseExample;
 use slimfaas_model::service::DirectConnections;
 use slimfaas_model::service::switch::ClosingOutcome;
 use slimfaas_platform::clock::Tick;
@@ -73,7 +74,7 @@ impl DirectTraffic {
 
     /// Records a report on one of `pods`, and returns the time of the pod's latest use if that is
     /// new.
-    pub fn report(&self, report: PodConnections, pods: &[Pod], now: Tick) -> Option<Tick> {
+    pub fn report(&self, mut report: PodConnections, pods: &[Pod], now: Tick) -> Option<Tick> {
         let pod = pods.iter().find(|pod| *pod.name == *report.pod)?;
 
         // Reports on deleted pods are removed in batches, since that takes quadratic time.
@@ -90,6 +91,13 @@ impl DirectTraffic {
         } else {
             None
         };
+
+        // The restart of an agent must not end the protection of a job.
+        if report.work == PodWork::Unmeasured
+            && let Some((_, previous)) = previous
+        {
+            report.work = previous.work;
+        }
 
         reports.insert(report.pod.clone(), (now, report));
         new_use
@@ -119,6 +127,30 @@ impl DirectTraffic {
             }
         }
         summary
+    }
+
+    /// Returns the work of a busy one of `pods`. A pod stays busy for a time if its agent is silent.
+    pub fn work<'a>(&self, pods: impl IntoIterator<Item = &'a Pod>, now: Tick) -> Option<WorkKind> {
+        let reports = self.pods.lock();
+        let mut counted = pods.into_iter().filter(|pod| counts_as_use(pod));
+        counted.find_map(|pod| {
+            let (at, report) = reports.get(&*pod.name)?;
+            match report.work {
+                PodWork::Busy(kind) if at.until(now) < NODE_TTL => Some(kind),
+                _ => None,
+            }
+        })
+    }
+
+    /// Returns the most relevant use in the current reports on `pods`.
+    pub fn example(&self, pods: &[Pod], now: Tick) -> Option<UseExample> {
+        let reports = self.pods.lock();
+        pods.iter()
+            .filter(|pod| counts_as_use(pod))
+            .filter_map(|pod| reports.get(&*pod.name))
+            .filter(|(at, _)| at.until(now) < STALE_AFTER)
+            .filter_map(|(_, report)| report.example.clone())
+            .max_by_key(UseExample::relevance)
     }
 
     /// Returns the names of the members of the function's group that call one of `pods`.
@@ -280,6 +312,26 @@ mod tests {
         assert_eq!(direct.report(connections("a", 1, 1, 0), &pods, at), None);
         assert!(!direct.read(&pods, at).is_in_use());
         assert!(!direct.read(&pods, at + STALE_AFTER).is_in_use());
+    }
+
+    #[test]
+    fn work_is_no_use_and_outlasts_a_restart_of_the_agent() {
+        let mut pods = pods();
+        let direct = DirectTraffic::default();
+        let at = Tick(1_000_000);
+
+        for work in [PodWork::Busy(WorkKind::Cpu), PodWork::Unmeasured] {
+            let report = PodConnections {
+                work,
+                ..connections("a", 0, 0, 0)
+            };
+            assert_eq!(direct.report(report, &pods, at), None);
+            assert_eq!(direct.work(&pods, at + STALE_AFTER), Some(WorkKind::Cpu));
+        }
+        assert_eq!(direct.work(&pods, at + NODE_TTL), None);
+
+        pods[0].state = PodState::Terminating;
+        assert_eq!(direct.work(&pods, at), None);
     }
 
     fn is_drained(open: u32, passive: u32, idle_ms: u64, since: Tick) -> bool {

@@ -1,4 +1,5 @@
 use proptest::prelude::*;
+use slimfaas_model::scaling::schedule::WakeMode;
 use slimfaas_model::scaling::workload::RecordedSleep;
 use slimfaas_model::spec::Dependency;
 
@@ -31,6 +32,8 @@ fn quiet(spec: &FunctionSpec) -> ScaleInput<'_> {
         open_attempts: 0,
         has_direct_connections: false,
         has_unknown_connections: false,
+        work: None,
+        work_delay: Duration::ZERO,
         workload: WorkloadState::default(),
         stay_up: None,
         keeps_group_up: false,
@@ -43,6 +46,7 @@ fn quiet(spec: &FunctionSpec) -> ScaleInput<'_> {
         since_any_call: None,
         awake_when_never_called: false,
         schedule: ScheduleAges::default(),
+        keep_up: KeepUp::unscheduled(spec),
         dependents: Dependents::default(),
         blocked_by: None,
         has_unschedulable_pod: false,
@@ -240,7 +244,7 @@ fn more_than_asked_for_at_start_is_kept_while_needed() {
 #[test]
 fn a_schedule_wakes_and_replaces_the_timeout() {
     let mut woken = function(0, 1);
-    woken.schedule.since_wake = Some(secs(60));
+    woken.keep_up.since_wake_up = Some(secs(60));
     // The more recent of a call and a wake-up counts.
     check(&woken.called(10), 1, "call", Some(290));
 
@@ -294,6 +298,13 @@ fn never_called_counts_as_called_where_the_operator_says_so() {
     check(&input, 0, "idle", None);
     // Once it was called that is what counts.
     check(&input.seen(5).called(400), 0, "idle", None);
+}
+
+#[test]
+fn an_old_call_from_a_peer_stops_nothing_before_agents_can_report() {
+    let found = function(0, 2).requested(1).called(400);
+    check(&found.seen(0), 1, "found_running", Some(15));
+    check(&found.seen(15), 0, "idle", None);
 }
 
 #[test]
@@ -450,7 +461,7 @@ fn a_function_asks_for_its_dependencies_until_it_is_up() {
     check_activity(&with_minimum.requested(1), &["starting"], None);
     check_activity(&with_minimum.running(1), &[], None);
 
-    let scheduled = asleep.with(|input| input.schedule.since_wake = Some(secs(7)));
+    let scheduled = asleep.with(|input| input.keep_up.since_wake_up = Some(secs(7)));
     check_activity(&scheduled, &["starting"], Some(7));
 
     // The activity of its dependents does not count as its own.
@@ -477,7 +488,10 @@ fn reasons_have_stable_texts() {
         Reason::DependentCalled(dependent()).as_str(),
         "dependent_called"
     );
-    assert_eq!(Reason::ReplicasMin.to_string(), "replicas_min");
+    assert_eq!(
+        Reason::KeptUp(KeepUpSetting::Minimum).to_string(),
+        "replicas_min"
+    );
 }
 
 static FUNCTION: std::sync::LazyLock<FunctionSpec> = std::sync::LazyLock::new(|| spec(0, 1));
@@ -493,6 +507,10 @@ impl Case {
     fn input(&self) -> ScaleInput<'_> {
         ScaleInput {
             spec: &self.spec,
+            keep_up: KeepUp {
+                since_wake_up: self.input.keep_up.since_wake_up,
+                ..KeepUp::unscheduled(&self.spec)
+            },
             ..self.input.clone()
         }
     }
@@ -505,7 +523,7 @@ impl Case {
         for age in [
             &mut input.since_call,
             &mut input.since_any_call,
-            &mut input.schedule.since_wake,
+            &mut input.keep_up.since_wake_up,
         ] {
             *age = age.map(|age| age + by);
         }
@@ -562,7 +580,7 @@ prop_compose! {
             ..quiet(&FUNCTION)
         };
 
-        input.schedule.since_wake = since_wake;
+        input.keep_up.since_wake_up = since_wake;
         input.schedule.overrides = timeout(idle_timeout);
 
         input.dependents.called = dependent_called.map(|age| (age, dependent()));
@@ -726,7 +744,12 @@ fn replicas_of_the_minimum_may_be_frozen_without_a_limit() {
     let mut input = quiet(&spec).requested(2).called(9999);
     input.frozen = Some(FrozenPods::default());
 
-    check_freeze(&input, 2, Reason::ReplicasMin, MayFreeze::Yes);
+    check_freeze(
+        &input,
+        2,
+        Reason::KeptUp(KeepUpSetting::Minimum),
+        MayFreeze::Yes,
+    );
     assert_eq!(decide(&input).frozen_for, None);
 }
 
@@ -747,11 +770,11 @@ fn a_new_gateway_leaves_frozen_pods_as_they_are() {
 #[test]
 fn a_schedule_replaces_the_minimums() {
     let mut raised = function(0, 1);
-    raised.schedule.overrides.replicas_min = Some(2);
+    raised.keep_up = KeepUp::new(raised.spec, WakeMode::OnDemand, Some(2), None);
     check(&raised, 2, "replicas_min", None);
 
     let mut lowered = function(2, 1);
-    lowered.schedule.overrides.replicas_min = Some(0);
+    lowered.keep_up = KeepUp::new(lowered.spec, WakeMode::OnDemand, Some(0), None);
     check(&lowered, 0, "idle", None);
 
     let mut larger_start = function(1, 1);

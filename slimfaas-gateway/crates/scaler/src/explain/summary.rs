@@ -46,9 +46,7 @@ impl ExplainInput<'_> {
             (FunctionState::Asleep, Some(calendar)) if decision.is_off() => calendar,
             (FunctionState::Asleep, _) => text,
             (_, Some(calendar)) if self.is_kept_awake() => calendar,
-            _ if decision.scheduled_min.unwrap_or(self.spec.replicas_min) > 0 => {
-                self.up_at_minimum(decision)
-            }
+            _ if decision.keep_up.replicas > 0 => self.up_at_minimum(decision),
             _ => self
                 .describe_up_without_timeout(decision)
                 .unwrap_or_else(|| {

@@ -1,6 +1,7 @@
 use std::sync::{Arc, LazyLock};
 
 use slimfaas_model::function::FunctionId;
+use slimfaas_model::keep_up::KeepUp;
 use slimfaas_model::queue::wait::WaitReason;
 use slimfaas_model::scaling::group::GroupPhase;
 use slimfaas_model::spec::Dependency;
@@ -51,6 +52,7 @@ fn function(requested: u32, ready: u32, decision: &Decision) -> ExplainInput<'_>
         last_call: None,
         frozen: None,
         in_flight: 0,
+        gateway_use: None,
         direct: DirectConnections::default(),
         stop_blocker: None,
         waiting: 0,
@@ -120,6 +122,10 @@ fn says_what_uses_it() {
     let text = "Busy: 1 request in flight, 1 more waits for a slot.";
     check(&busy, Awake, text);
 
+    busy.waiting = 0;
+    busy.gateway_use = Some(UseExample::new(UseState::Open, NOW, "", "bank/web"));
+    check(&busy, Awake, "In use: 1 relayed connection open.");
+
     let mut connected = function(1, 1, &call);
     connected.direct.open = 2;
     connected.direct.callers = vec!["shop/web".into(), "shop/cron".into()];
@@ -141,7 +147,10 @@ fn says_what_uses_it() {
 fn says_why_it_is_up() {
     let front = FunctionId::new("shop", "front");
     let cases = [
-        (Reason::Schedule, "Up because its schedule woke it."),
+        (
+            Reason::KeptUp(KeepUpSetting::WakeUp),
+            "Up because its schedule woke it.",
+        ),
         (
             Reason::DependentCalled(front.clone()),
             "Up because shop/front depends on it and was called.",
@@ -196,12 +205,14 @@ fn says_why_it_does_not_sleep() {
         ..FunctionSpec::default()
     };
 
-    let kept = decision(1, Reason::ReplicasMin, None);
+    let mut kept = decision(1, Reason::KeptUp(KeepUpSetting::Minimum), None);
+    kept.keep_up = KeepUp::unscheduled(&minimum);
     let mut at_minimum = function(1, 1, &kept);
     at_minimum.spec = &minimum;
     check(&at_minimum, Awake, "Always up: SlimFaas/ReplicasMin is 1.");
 
-    let call = decision(2, Reason::Call, Some(120));
+    let mut call = decision(2, Reason::Call, Some(120));
+    call.keep_up = KeepUp::unscheduled(&minimum);
     let mut above_minimum = function(2, 2, &call);
     above_minimum.spec = &minimum;
     above_minimum.last_call = called(180, None);
@@ -225,7 +236,7 @@ fn time_to_sleep_excludes_the_deadline_of_a_finished_start() {
             "Was called. Sleeps in 5 min unless called.",
         ),
         (
-            Reason::Schedule,
+            Reason::KeptUp(KeepUpSetting::WakeUp),
             "Up because its schedule woke it. Sleeps in 5 min unless called.",
         ),
         (

@@ -8,15 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The order of members that no dependency and no connection relates.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum StopStage {
-    /// The member has no Service, and may call any other by connections that no agent has seen.
-    UnobservedCaller,
     WithoutClaim,
     /// A job may connect to its database only at its end.
     WithClaim,
 }
 
 /// Names of the members that need a member.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct MemberCallers {
     /// The members that name it in `SlimFaas/DependsOn`.
     pub declared: BTreeSet<String>,
@@ -208,7 +206,6 @@ mod tests {
     /// The first letter of a name gives the stage. A member whose name ends with `!` stays up.
     fn member<'a>(name: &'a str, callers: &'a MemberCallers) -> RunningMember<'a> {
         let stage = match &name[..1] {
-            "u" => StopStage::UnobservedCaller,
             "d" => StopStage::WithClaim,
             _ => StopStage::WithoutClaim,
         };
@@ -222,7 +219,7 @@ mod tests {
 
     #[test]
     fn stages_order_members_without_connections() {
-        assert_eq!(steps("api db front u", &[], &[]), ["u", "api front", "db"]);
+        assert_eq!(steps("api db front", &[], &[]), ["api front", "db"]);
     }
 
     #[test]

@@ -7,15 +7,19 @@ use std::time::Duration;
 use slimfaas_model::function::FunctionId;
 use slimfaas_platform::clock::Tick;
 
-/// Maximum wait for members other than a caller's own target. It leaves half of the default
-/// timeout of a call for that call.
-const WAIT_MAX: Duration = Duration::from_secs(60);
+/// Maximum wait for members other than a caller's own target, once their programs run.
+const PROGRAM_WAIT_MAX: Duration = Duration::from_secs(60);
+
+/// Maximum wait for those members including their pods. It ends before a call times out by default.
+const WAIT_MAX: Duration = Duration::from_mins(9);
 
 /// The state of a member, as far as the first request depends on it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MemberReadiness {
     /// No replica is requested.
     Stopped,
+    /// A pod waits for a node, a volume, its image or its init containers.
+    AwaitsPod,
     Starting,
     /// A former pod is finishing its work, and its successor may have to wait for that.
     Draining,
@@ -38,7 +42,11 @@ pub(crate) struct WakeProgress {
 enum CallerWait {
     #[default]
     NotBegun,
-    Until(Tick),
+    Holding {
+        since: Tick,
+        /// The last time at which a member was waiting for its pod, or else `since`.
+        progressed_at: Tick,
+    },
     /// A member is broken or too slow, so callers wait only for their own target.
     Abandoned,
     /// All members are back.
@@ -60,7 +68,9 @@ impl WakeProgress {
                     self.late.insert(id.clone());
                     false
                 }
-                MemberReadiness::Starting | MemberReadiness::Broken => previous.contains_key(id),
+                MemberReadiness::AwaitsPod
+                | MemberReadiness::Starting
+                | MemberReadiness::Broken => previous.contains_key(id),
                 MemberReadiness::Routable => false,
             };
             if is_missing {
@@ -77,15 +87,26 @@ impl WakeProgress {
 
     /// Advances the wake of a group that is in use, and returns the members that callers wait for.
     pub(super) fn advance(&mut self, now: Tick) -> Vec<FunctionId> {
-        let has_broken_member = self
-            .missing
-            .values()
-            .any(|readiness| *readiness == MemberReadiness::Broken);
+        let has_member = |wanted| self.missing.values().any(|readiness| *readiness == wanted);
         self.wait = match self.wait {
             _ if self.missing.is_empty() => CallerWait::Complete,
-            _ if has_broken_member => CallerWait::Abandoned,
-            CallerWait::NotBegun | CallerWait::Complete => CallerWait::Until(now + WAIT_MAX),
-            CallerWait::Until(deadline) if now >= deadline => CallerWait::Abandoned,
+            _ if has_member(MemberReadiness::Broken) => CallerWait::Abandoned,
+            CallerWait::NotBegun | CallerWait::Complete => CallerWait::Holding {
+                since: now,
+                progressed_at: now,
+            },
+            CallerWait::Holding { since, .. } if now >= since + WAIT_MAX => CallerWait::Abandoned,
+            CallerWait::Holding { since, .. } if has_member(MemberReadiness::AwaitsPod) => {
+                CallerWait::Holding {
+                    since,
+                    progressed_at: now,
+                }
+            }
+            CallerWait::Holding { progressed_at, .. }
+                if now >= progressed_at + PROGRAM_WAIT_MAX =>
+            {
+                CallerWait::Abandoned
+            }
             unchanged => unchanged,
         };
 

@@ -1,28 +1,16 @@
 //! Finds the mode that the periods of a schedule give at an instant, and its end. Pure.
 
-use std::ops::Range;
-
-use chrono::{DateTime, Datelike, Days, NaiveDate, TimeDelta, Utc};
-use chrono_tz::Tz;
-use slimfaas_model::scaling::schedule::{CalendarState, Period, Schedule, WakeMode};
-use slimfaas_model::time::zone;
+use chrono::{DateTime, Days, TimeDelta, Utc};
+use slimfaas_model::scaling::schedule::{CalendarState, Schedule, WakeMode};
 
 use super::DAYS_AROUND;
 
 /// Time within which the end of a mode is searched for.
 const HORIZON: TimeDelta = TimeDelta::weeks(1);
 
-/// One occurrence of a period.
-struct PeriodSpan {
-    mode: WakeMode,
-    time: Range<DateTime<Utc>>,
-}
-
 /// Returns the state at `now`, or `None` if the schedule has no periods.
 pub(super) fn state_at(schedule: &Schedule, now: DateTime<Utc>) -> Option<CalendarState> {
-    if schedule.periods.is_empty() {
-        return None;
-    }
+    let mode = schedule.mode_at(now)?;
 
     let zone = schedule.zone;
     let horizon = now.checked_add_signed(HORIZON)?;
@@ -33,41 +21,20 @@ pub(super) fn state_at(schedule: &Schedule, now: DateTime<Utc>) -> Option<Calend
     let mut spans = Vec::new();
     for period in &schedule.periods {
         let days = first_day.iter_days().take_while(|day| *day <= last_day);
-        spans.extend(days.filter_map(|day| span_on(day, period, zone)));
+        spans.extend(days.filter_map(|day| Some((period.span_on(day, zone)?, period.mode))));
     }
 
-    let mode = mode_at(&spans, now);
+    // `Schedule::mode_at` would compute the spans again for each of several hundred edges.
+    let mode_at = |edge| {
+        let first = spans.iter().find(|(span, _)| span.contains(&edge));
+        first.map_or(WakeMode::OnDemand, |(_, mode)| *mode)
+    };
     let until = spans
         .iter()
-        .flat_map(|span| [span.time.start, span.time.end])
-        .filter(|edge| (now..horizon).contains(edge) && mode_at(&spans, *edge) != mode)
+        .flat_map(|(span, _)| [span.start, span.end])
+        .filter(|edge| (now..horizon).contains(edge) && mode_at(*edge) != mode)
         .min();
     Some(CalendarState { mode, until })
-}
-
-/// Returns the occurrence of `period` that begins on `day`, if there is one.
-fn span_on(day: NaiveDate, period: &Period, zone: Tz) -> Option<PeriodSpan> {
-    let is_listed_date = period.dates.iter().any(|dates| dates.contains(&day));
-    if !is_listed_date || !period.days.contains(day.weekday()) {
-        return None;
-    }
-
-    let last_day = if period.to > period.from {
-        day
-    } else {
-        day.succ_opt()?
-    };
-    let start = zone::instant(zone, day.and_time(period.from))?;
-    let end = zone::instant(zone, last_day.and_time(period.to))?;
-    Some(PeriodSpan {
-        mode: period.mode,
-        time: start..end,
-    })
-}
-
-fn mode_at(spans: &[PeriodSpan], instant: DateTime<Utc>) -> WakeMode {
-    let first = spans.iter().find(|span| span.time.contains(&instant));
-    first.map_or(WakeMode::OnDemand, |span| span.mode)
 }
 
 #[cfg(test)]

@@ -26,7 +26,9 @@ spec:
 ---
 apiVersion: apps/v1
 kind: StatefulSet
-metadata: {name: etcd}
+metadata:
+  name: etcd
+  annotations: {SlimFaas/SafeToStop: "true"}
 spec:
   serviceName: peers
   replicas: 3

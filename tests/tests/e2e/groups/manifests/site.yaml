@@ -44,7 +44,7 @@ kind: StatefulSet
 metadata:
   name: db
   # A claim would only slow the tests down.
-  annotations: {SlimFaas/Disposable: "true"}
+  annotations: {SlimFaas/SafeToStop: "true"}
 spec:
   replicas: ${DB_REPLICAS}
   serviceName: db
@@ -63,7 +63,7 @@ apiVersion: batch/v1
 kind: CronJob
 metadata: {name: report}
 spec:
-  schedule: 0 0 29 2 *
+  schedule: 0,30 0 29 2 *
   suspend: ${SUSPEND}
   jobTemplate:
     spec:

@@ -11,6 +11,8 @@ class Sessions(BaseHTTPRequestHandler):
     def do_GET(self):
         if self.path == "/socket":
             self.send_response(101)
+            self.send_header("connection", "upgrade")
+            self.send_header("upgrade", "websocket")
             self.end_headers()
         if self.path in ("/silent", "/socket"):
             self.rfile.readline()

@@ -374,7 +374,7 @@ fn cron_job(name: &str) -> Value {
         "apiVersion": "batch/v1",
         "kind": "CronJob",
         "metadata": {"name": name},
-        "spec": {"schedule": "0 0 29 2 *", "jobTemplate": {"spec": {"template": {"spec": spec}}}},
+        "spec": {"schedule": "0,30 0 29 2 *", "jobTemplate": {"spec": {"template": {"spec": spec}}}},
     })
 }
 

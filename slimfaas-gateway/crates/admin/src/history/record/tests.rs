@@ -98,6 +98,17 @@ fn wants(replicas: u32, reason: Reason) -> Decision {
 }
 
 #[test]
+fn records_the_skipped_runs_of_a_suspension_once() {
+    let mut fixture = Fixture::new();
+    fixture.report.workload.skipped_cron_jobs = vec!["sync".into()];
+    fixture.pass(0, &[], Decision::default());
+    fixture.pass(0, &[], Decision::default());
+
+    assert_eq!(fixture.texts(), ["Skipping runs of the CronJob sync"]);
+    assert_eq!(fixture.record.entries[0].count, 1);
+}
+
+#[test]
 fn names_the_decision_that_scaled() {
     let mut fixture = Fixture::new();
 
@@ -223,19 +234,20 @@ fn only_lasting_failures_reject_calls() {
 #[test]
 fn calls_wait_for_a_failed_start_that_may_recover() {
     use FailureSeverity::{Broken, CrashLoop};
-    use TemplateHistory::{HasFallback, NeverReady, ReadyBefore};
+    use Rollout::{Complete, Failed, Unfinished};
 
     // Another function was starting `other_start` seconds before the failure.
-    for (history, severity, other_start, seconds, is_broken) in [
-        (NeverReady, CrashLoop, 0, 5, true),
-        (ReadyBefore, Broken, 0, 5, true),
-        (ReadyBefore, CrashLoop, 31, 5, true),
-        (ReadyBefore, CrashLoop, 30, 599, false),
-        (ReadyBefore, CrashLoop, 0, 600, true),
-        (HasFallback, Broken, 31, 599, false),
+    for (rollout, has_fallback, severity, other_start, seconds, is_broken) in [
+        (Unfinished, false, CrashLoop, 0, 5, true),
+        (Complete, false, Broken, 0, 5, true),
+        (Complete, false, CrashLoop, 31, 5, true),
+        (Complete, false, CrashLoop, 30, 599, false),
+        (Complete, false, CrashLoop, 0, 600, true),
+        (Failed, true, Broken, 31, 599, false),
     ] {
         let mut fixture = Fixture::new();
-        fixture.report.workload.history = history;
+        fixture.report.workload.rollout = rollout;
+        fixture.report.workload.has_fallback = has_fallback;
         fixture.pass(1, &[PodState::Starting], wants(1, Reason::Call));
 
         let function = fixture.function();
@@ -250,7 +262,7 @@ fn calls_wait_for_a_failed_start_that_may_recover() {
             .publish_failure(&function, began + seconds * 1000);
 
         let progress = function.live.start.progress();
-        assert_eq!(progress.is_broken, is_broken, "{history:?}, {severity:?}");
+        assert_eq!(progress.is_broken, is_broken, "{rollout:?}, {severity:?}");
         assert!(progress.has_failed, "monitors learn of every failure");
     }
 }

@@ -38,7 +38,7 @@ struct WrittenPeriod {
 enum PeriodError {
     #[error("{:.200}", .0.to_string().escape_debug().to_string())]
     Shape(#[from] serde_json::Error),
-    #[error("found {}; allowed: Awake, OnDemand or Off", quoted(.0))]
+    #[error("found {}; allowed: Awake, OnDemand, OnClick or Off", quoted(.0))]
     Mode(String),
     #[error("found {}; allowed: a day such as \"Sat\", or \"Mon-Fri\"", quoted(.0))]
     Day(String),
@@ -86,6 +86,7 @@ fn parse_period(entry: Value) -> Result<Period, PeriodError> {
     let mode = match written.mode.as_str() {
         "Awake" => WakeMode::Awake,
         "OnDemand" => WakeMode::OnDemand,
+        "OnClick" => WakeMode::OnClick,
         "Off" => WakeMode::Off,
         _ => return Err(PeriodError::Mode(written.mode)),
     };
@@ -198,7 +199,7 @@ mod tests {
             ),
             (
                 before_off(&json!({"Mode": "Held"})),
-                "Awake, OnDemand or Off",
+                "Awake, OnDemand, OnClick or Off",
             ),
             (
                 before_off(&json!({"Mode": "Awake", "Days": ["Mo"]})),

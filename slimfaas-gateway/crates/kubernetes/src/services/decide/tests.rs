@@ -79,7 +79,7 @@ impl Fixture {
     fn scale(&mut self, name: &str, replicas: u32) {
         let metadata = json!({
             "labels": {"app": "db", "name": name},
-            "annotations": {"SlimFaas/Group": "shop", "SlimFaas/Disposable": "true"},
+            "annotations": {"SlimFaas/Group": "shop", "SlimFaas/SafeToStop": "true"},
         });
         let object = json!({
             "apiVersion": "apps/v1", "kind": "StatefulSet",

@@ -14,13 +14,13 @@ use slimfaas_kube_objects::client::{FORBIDDEN, NOT_FOUND, RequestError, with_tim
 use slimfaas_kube_objects::decode::Decode;
 use slimfaas_kube_objects::kinds::SleepKind;
 use slimfaas_kube_objects::workload::Workload;
-use slimfaas_kube_objects::workload::claims::SharedClaim;
+use slimfaas_kube_objects::workload::claims::ClaimFacts;
 use slimfaas_kube_objects::workload::record::{NamespaceRecords, ObjectRecord, RECORDS};
 use slimfaas_model::function::FunctionId;
 use slimfaas_platform::clock;
 
 use super::schedule::PassOutcome;
-use crate::index::claims::SharedClaims;
+use crate::index::claims::ClaimIndex;
 use crate::record_rules::{Echo, SleepObject};
 use crate::record_store::RecordStore;
 use crate::sleep::batch::{CronJobFacts, CronJobGroup};
@@ -43,7 +43,7 @@ pub(super) struct RestorePass<'a> {
     gateway: &'a str,
     kinds: &'a [SleepKind],
     writes: Vec<SleepWrite>,
-    claims: SharedClaims,
+    claims: ClaimIndex,
     /// The steps after which another pass is needed.
     unfinished: Vec<String>,
     /// The steps that will fail again, until a person changes something.
@@ -57,7 +57,7 @@ impl<'a> RestorePass<'a> {
             gateway,
             kinds,
             writes: Vec::new(),
-            claims: SharedClaims::default(),
+            claims: ClaimIndex::default(),
             unfinished: Vec::new(),
             failures: Vec::new(),
         }
@@ -119,7 +119,7 @@ impl<'a> RestorePass<'a> {
         // After a failure, more workloads wait for their old pods, which only costs time.
         let _ = api
             .visit(ListParams::default(), |object| {
-                if let Some(claim) = SharedClaim::of(&object) {
+                if let Some(claim) = ClaimFacts::of(&object) {
                     self.claims.insert(claim);
                 }
             })

@@ -1,6 +1,7 @@
 //! Tests of the retries of a request whose pod was frozen or cordoned. Time is paused.
 
 mod tenants;
+mod wakes;
 
 use std::cell::Cell;
 use std::net::SocketAddr;

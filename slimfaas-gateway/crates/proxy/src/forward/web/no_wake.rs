@@ -31,7 +31,7 @@ pub(crate) enum PassiveReason {
 pub(crate) fn monitor_reason<'a>(
     spec: &WebSpec,
     method: &Method,
-    path: impl FnOnce() -> RequestPath<'a>,
+    path: impl Fn() -> RequestPath<'a>,
     user_agent: impl FnOnce() -> Option<&'a [u8]>,
 ) -> Option<PassiveReason> {
     // Other methods may change state, so the gateway never answers them in place of the function.

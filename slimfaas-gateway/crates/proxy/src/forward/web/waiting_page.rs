@@ -5,12 +5,13 @@ use std::ops::Range;
 use std::time::Duration;
 
 use http::{HeaderValue, Response, StatusCode, header};
-use slimfaas_config::waiting_page::PLACEHOLDERS;
+use slimfaas_config::waiting_page::{BUTTON, PLACEHOLDERS};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::scaling::group::GroupPhase;
 use slimfaas_platform::clock;
 use slimfaas_registry::view::{Function, View};
 
+use super::wake_button;
 use crate::context::gateway::Gateway;
 use crate::context::trace::Trace;
 use crate::forward::wake::{self, Ready, WakePolicy};
@@ -30,10 +31,13 @@ const FAILED_RELOAD_SECS: u32 = 10;
 /// Maximum number of members that the estimate of one page reads.
 const ESTIMATED_MEMBERS_MAX: usize = 64;
 
+/// The state of the page that has the button.
+const ON_CLICK: &str = "on-click";
+
 const BUILT_IN_TEMPLATE: &str = include_str!("waiting_page.html");
 
 /// The page has the origin of the application, so it may load no script from elsewhere.
-const POLICY: &str = "default-src 'none'; style-src 'unsafe-inline' https:; \
+const POLICY: &str = "default-src 'none'; connect-src 'self'; style-src 'unsafe-inline' https:; \
                       script-src 'unsafe-inline'; img-src data: https:; font-src data: https:";
 
 /// Range of the estimated seconds left in which a start is described as almost complete.
@@ -41,7 +45,8 @@ const ALMOST_READY_SECS: Range<f64> = -3.0..1.5;
 
 /// Returns whether a browser that loads a page of the function may get the waiting page.
 pub(crate) fn applies(function: &Function) -> bool {
-    !function.is_awake() && function.spec.web.has_waiting_page
+    !function.is_awake()
+        && (function.spec.web.has_waiting_page || function.live.decision().awaits_click())
 }
 
 /// Wakes the function and waits briefly for it. [`from_rejection`] turns a failure into the page.
@@ -50,6 +55,8 @@ pub(crate) async fn wait(
     function: &Function,
     trace: &mut Trace,
 ) -> Result<Ready, Rejection> {
+    function.live.record_waiting_browser(clock::unix_millis());
+
     let policy = WakePolicy {
         timeout: SHOWN_AFTER,
         ..WakePolicy::for_call(&gateway.limits, function)
@@ -91,6 +98,12 @@ pub(crate) fn from_rejection(
             state: "failed",
             title: "The application could not start",
             text: "This page will try again in a few seconds.".to_owned(),
+            reload_secs: FAILED_RELOAD_SECS,
+        },
+        Rejection::ScheduledOff if decision.awaits_click() => PageContent {
+            state: ON_CLICK,
+            title: "The application is asleep",
+            text: "At this time, it runs only when you ask for it.".to_owned(),
             reload_secs: FAILED_RELOAD_SECS,
         },
         Rejection::ScheduledOff => PageContent {
@@ -163,9 +176,24 @@ fn progress_attributes(elapsed: Duration, previous: Option<Duration>) -> String 
 }
 
 fn render(template: &str, content: &PageContent, progress: &str) -> Response<Body> {
-    let values: [&str; PLACEHOLDERS.len()] =
-        [content.state, content.title, &content.text, progress];
     let mut html = template.to_owned();
+    let button = if content.state == ON_CLICK {
+        if !template.contains(BUTTON) {
+            html += wake_button::FALLBACK;
+        }
+        html += wake_button::SCRIPT;
+        wake_button::ATTRIBUTES
+    } else {
+        "hidden"
+    };
+
+    let values: [&str; PLACEHOLDERS.len()] = [
+        content.state,
+        content.title,
+        &content.text,
+        progress,
+        button,
+    ];
     for (placeholder, value) in PLACEHOLDERS.into_iter().zip(values) {
         html = html.replace(placeholder, &escape_html(value));
     }
@@ -174,7 +202,7 @@ fn render(template: &str, content: &PageContent, progress: &str) -> Response<Bod
     let secs = content.reload_secs;
     html += &format!(
         "<noscript><meta http-equiv=refresh content={secs}></noscript>\n\
-         <script>setTimeout(() => location.reload(), {secs}000)</script>\n"
+         <script>var slimfaasReload = setTimeout(() => location.reload(), {secs}000)</script>\n"
     );
 
     let mut response = Response::new(Body::full(html));

@@ -1,10 +1,11 @@
 //! The clock, the start and the stop of groups.
 
 use chrono::{NaiveDate, NaiveTime, WeekdaySet};
-use slimfaas_model::agent::PodConnections;
+use slimfaas_model::agent::{PodConnections, PodWork, WorkKind};
 use slimfaas_model::plan::{PodDrain, SleepMethod};
 use slimfaas_model::scaling::group::{EXTENDED_GRACE_PERIOD, GroupPhase};
 use slimfaas_model::scaling::schedule::{Period, ScheduleEntry, ScheduleOverrides, WakeMode};
+use slimfaas_model::scaling::workload::WakeStep;
 use slimfaas_model::scaling::workload::{RecordedSleep, Rollout};
 use slimfaas_model::spec::Pause;
 use slimfaas_registry::usage::QueueCounts;
@@ -85,6 +86,21 @@ impl Running {
         }
     }
 
+    /// Reports the same work of a function's pod each second, as its agent would.
+    async fn report_work(&self, name: &str, work: PodWork, seconds: u64) {
+        for _ in 0..seconds {
+            let function = self.orchestrator.function(name);
+            let report = PodConnections {
+                pod: format!("{name}-0"),
+                work,
+                ..PodConnections::default()
+            };
+            let traffic = &function.live.direct;
+            traffic.report(report, &function.pods, Tick::of(clock::now()));
+            pass_seconds(1).await;
+        }
+    }
+
     fn serves_outside(&self) -> bool {
         self.orchestrator.function("web").is_serving
     }
@@ -120,6 +136,33 @@ async fn callers_stop_waiting_for_a_broken_or_slow_member() {
     pass_seconds(60).await;
     assert!(slow.serves_outside());
     slow.check_group(GroupPhase::Awake, &["api", "web"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn callers_wait_for_the_node_of_another_member_within_a_bound() {
+    for (node_after, released_after) in [(200, 260), (u64::MAX, 540)] {
+        let running = woken(&[]).await;
+        running.become_ready(&["web"]).await;
+
+        for second in (0..600).step_by(10) {
+            let state = WorkloadState {
+                wake_step: Some(if second < node_after {
+                    WakeStep::Pod
+                } else {
+                    WakeStep::Program
+                }),
+                ..WorkloadState::default()
+            };
+            running.orchestrator.workloads.lock().insert("api", state);
+            running.orchestrator.put("api", 1, 0);
+            running.call("web");
+            pass_seconds(5).await;
+
+            let is_released = second >= released_after;
+            assert_eq!(running.serves_outside(), is_released, "after {second} s");
+            pass_seconds(5).await;
+        }
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -335,7 +378,7 @@ async fn a_group_of_which_nothing_stops_is_not_asleep() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_a_member_that_may_have_called_another_since_its_start_is_drained() {
+async fn only_a_member_that_was_seen_to_call_another_since_its_start_is_drained() {
     let running = start(&["api", "web"].map(|name| (name, member(""))));
     running.edit_plan("api", |sleep| {
         sleep.drain = PodDrain::IfConnected(EXTENDED_GRACE_PERIOD)
@@ -344,7 +387,7 @@ async fn only_a_member_that_may_have_called_another_since_its_start_is_drained()
 
     // The scaler has not run yet, so it cannot know the connections of these pods.
     running.become_ready(&["api", "web"]).await;
-    assert!(is_drained());
+    assert!(!is_drained());
 
     for connects in [false, true, false] {
         pass_seconds(200).await;
@@ -397,6 +440,43 @@ async fn a_new_gateway_continues_the_wake_of_its_predecessor() {
 
     pass_seconds(1).await;
     running.check_group(GroupPhase::Starting, &["db", "web"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_gateway_wakes_nothing_for_an_unready_member_that_never_sleeps() {
+    let web = FunctionSpec {
+        replicas_min: 1,
+        ..member("")
+    };
+    let running = start(&[("db", member("")), ("web", web)]);
+    running.orchestrator.put("web", 1, 0);
+
+    pass_seconds(1).await;
+    running.check_group(GroupPhase::Asleep, &["web"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_gateway_wakes_a_group_only_for_a_call_after_its_recorded_sleep() {
+    let wall_start: DateTime<Utc> = WALL_START.parse().unwrap();
+    let asleep = WorkloadState {
+        sleep: Some(RecordedSleep {
+            replicas: 1,
+            since: wall_start.timestamp() - 20,
+        }),
+        ..WorkloadState::default()
+    };
+
+    for (call_age_ms, expected) in [(30_000, 0), (10_000, 1)] {
+        let running = start(&["db", "web"].map(|name| (name, member(""))));
+        running.set_state("db", asleep.clone());
+        let called_at = Tick(Tick::of(clock::now()).0 - call_age_ms);
+        running
+            .wake
+            .wake(&running.orchestrator.function("web"), called_at);
+
+        pass_seconds(1).await;
+        assert_eq!(running.orchestrator.requested("db"), expected);
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -504,14 +584,87 @@ fn scheduled_member(entries: Vec<ScheduleEntry>, periods: Vec<Period>) -> Functi
 
 #[tokio::test(start_paused = true)]
 async fn an_off_period_starts_no_queued_call_and_lets_running_ones_end() {
-    let always_off = Period {
-        mode: WakeMode::Off,
+    check_off_period(WakeMode::Off).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_on_click_period_stops_a_group_like_an_off_period() {
+    check_off_period(WakeMode::OnClick).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_daily_job_keeps_its_group_up_during_on_click_and_tabs_do_not_prolong_that() {
+    const MEMBERS: &[&str] = &["api", "db", "web"];
+
+    for job_seconds in [1, 1000] {
+        let running = woken(&[("db", member_in_mode(WakeMode::OnClick))]).await;
+        running.check_group(GroupPhase::Asleep, &[]);
+
+        set_daily_job(&running, MEMBERS, Some("backup")).await;
+        running.check_group(GroupPhase::Starting, MEMBERS);
+        let web = running.orchestrator.function("web");
+        assert!(!web.live.decision().is_off(), "the Job's calls may wait");
+
+        running.become_ready(MEMBERS).await;
+        running.call("web");
+        web.live.calls.in_flight.enter();
+        pass_seconds(job_seconds).await;
+        running.check_group(GroupPhase::Awake, MEMBERS);
+        assert!(running.serves_outside());
+
+        set_daily_job(&running, MEMBERS, None).await;
+        running.check_group(GroupPhase::Asleep, &[]);
+        assert!(web.live.decision().awaits_click());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_daily_job_wakes_no_group_during_off() {
+    let running = woken(&[("db", member_in_mode(WakeMode::Off))]).await;
+    set_daily_job(&running, &["api", "db", "web"], Some("backup")).await;
+    running.check_group(GroupPhase::Asleep, &[]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_daily_job_wakes_a_dependency_during_on_click_but_not_during_off() {
+    for (mode, replicas) in [(WakeMode::OnClick, 1), (WakeMode::Off, 0)] {
+        let db = FunctionSpec {
+            group: Some("data".into()),
+            ..member_in_mode(mode)
+        };
+        let running = start(&[("web", member("db")), ("db", db)]);
+        pass_seconds(100).await;
+
+        set_daily_job(&running, &["web"], Some("backup")).await;
+        assert_eq!(running.orchestrator.requested("db"), replicas, "{mode:?}");
+    }
+}
+
+async fn set_daily_job(running: &Running, members: &[&'static str], job: Option<&str>) {
+    for name in members {
+        let state = WorkloadState {
+            running_job: job.map(Into::into),
+            daily_job: job.map(Into::into),
+            ..WorkloadState::default()
+        };
+        running.set_state(name, state);
+    }
+    pass_seconds(1).await;
+}
+
+fn member_in_mode(mode: WakeMode) -> FunctionSpec {
+    let always = Period {
+        mode,
         days: WeekdaySet::ALL,
         dates: vec![NaiveDate::MIN..=NaiveDate::MAX],
         from: NaiveTime::MIN,
         to: NaiveTime::MIN,
     };
-    let running = woken(&[("db", scheduled_member(Vec::new(), vec![always_off]))]).await;
+    scheduled_member(Vec::new(), vec![always])
+}
+
+async fn check_off_period(mode: WakeMode) {
+    let running = woken(&[("db", member_in_mode(mode))]).await;
     running.check_group(GroupPhase::Asleep, &[]);
 
     let held = WorkloadState {
@@ -525,6 +678,7 @@ async fn an_off_period_starts_no_queued_call_and_lets_running_ones_end() {
 
     let web = running.orchestrator.function("web");
     assert!(web.takes_queued_calls());
+    assert!(!web.live.decision().awaits_click());
 
     let backlog = QueueCounts {
         pending: 100,
@@ -543,6 +697,10 @@ async fn an_off_period_starts_no_queued_call_and_lets_running_ones_end() {
     web.live.publish_queue(backlog);
     pass_seconds(6).await;
     running.check_group(GroupPhase::Asleep, &[]);
+    assert_eq!(
+        web.live.decision().awaits_click(),
+        mode == WakeMode::OnClick
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -561,6 +719,55 @@ async fn a_group_at_its_scheduled_minimum_is_awake() {
     running.become_ready(&["web"]).await;
     pass_seconds(1000).await;
     running.check_group(GroupPhase::Awake, &["web"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_job_begins_no_stop_of_a_group_that_is_kept_up() {
+    let office_hours = ScheduleEntry {
+        from: NaiveTime::MIN,
+        overrides: ScheduleOverrides {
+            replicas_min: Some(1),
+            ..ScheduleOverrides::default()
+        },
+    };
+    let scheduled = scheduled_member(vec![office_hours], Vec::new());
+    let always_up = |depends_on| FunctionSpec {
+        replicas_min: 1,
+        ..member(depends_on)
+    };
+
+    for (db, web, phase) in [
+        (scheduled.clone(), scheduled, GroupPhase::Awake),
+        (member(""), always_up("db"), GroupPhase::Idle),
+        (member(""), always_up(""), GroupPhase::Stopping),
+    ] {
+        let running = start(&[("db", db), ("web", web)]);
+        running.become_ready(&["db", "web"]).await;
+        for name in ["db", "web"] {
+            let with_job = WorkloadState {
+                running_job: Some("export".into()),
+                ..WorkloadState::default()
+            };
+            running.set_state(name, with_job);
+        }
+
+        pass_seconds(1000).await;
+        running.check_group(phase, &["db", "web"]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_gateway_wakes_no_group_for_a_failed_rollout() {
+    let running = start(&["db", "web"].map(|name| (name, member(""))));
+    let failed = WorkloadState {
+        rollout: Rollout::Failed,
+        ..WorkloadState::default()
+    };
+    running.set_state("db", failed);
+    running.orchestrator.put("db", 1, 0);
+
+    pass_seconds(1).await;
+    running.check_group(GroupPhase::Asleep, &["db"]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -608,4 +815,88 @@ async fn a_group_that_cannot_wake_pauses_no_autoscaler() {
     pass_seconds(1000).await;
     let web = running.orchestrator.function("web");
     assert!(!web.live.decision().pauses_autoscaler);
+}
+
+const COMPUTING: PodWork = PodWork::Busy(WorkKind::Cpu);
+
+#[tokio::test(start_paused = true)]
+async fn a_member_that_spins_is_stopped_an_hour_after_the_last_use_of_its_group() {
+    let running = woken(&[]).await;
+    running.become_ready(&["api", "web"]).await;
+    running.report_work("api", COMPUTING, 1000).await;
+
+    running.call("web");
+    running.report_work("api", COMPUTING, 3595).await;
+    running.check_group(GroupPhase::Awake, &["api", "web"]);
+
+    running.report_work("api", COMPUTING, 11).await;
+    running.check_group(GroupPhase::Asleep, &[]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_for_sleep_waits_for_the_end_of_work() {
+    let running = woken(&[]).await;
+    running.become_ready(&["api", "web"]).await;
+    let web = running.orchestrator.function("web");
+
+    web.live.request_sleep(Tick::of(clock::now()));
+    running.wake.notify(&web);
+    running.report_work("api", COMPUTING, 30).await;
+    running.check_group(GroupPhase::Awake, &["api", "web"]);
+
+    running.report_work("api", PodWork::Idle, 6).await;
+    running.check_group(GroupPhase::Asleep, &[]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_off_period_waits_an_hour_for_work_whatever_calls_arrive() {
+    let from_two = Period {
+        mode: WakeMode::Off,
+        days: WeekdaySet::ALL,
+        dates: vec![NaiveDate::MIN..=NaiveDate::MAX],
+        from: NaiveTime::from_hms_opt(14, 0, 0).unwrap(),
+        to: NaiveTime::from_hms_opt(20, 0, 0).unwrap(),
+    };
+    let running = woken(&[("db", scheduled_member(Vec::new(), vec![from_two]))]).await;
+    running.become_ready(&["api", "db", "web"]).await;
+
+    // It is shortly after noon.
+    for _minute in 0..178 {
+        running.call("web");
+        running.report_work("api", COMPUTING, 60).await;
+        running.check_group(GroupPhase::Awake, &["api", "db", "web"]);
+    }
+    let web = running.orchestrator.function("web");
+    assert!(web.live.decision().is_off());
+
+    running.report_work("api", COMPUTING, 120).await;
+    running.check_group(GroupPhase::Asleep, &[]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_busy_function_keeps_its_dependency() {
+    let running = start(&[("db", spec("")), ("worker", spec("db"))]);
+    running.become_ready(&["db", "worker"]).await;
+    let replicas = || ["db", "worker"].map(|name| running.orchestrator.requested(name));
+
+    running.report_work("worker", COMPUTING, 1000).await;
+    assert_eq!(replicas(), [1, 1]);
+
+    running.report_work("worker", PodWork::Idle, 6).await;
+    assert_eq!(replicas(), [0, 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_busy_member_that_stays_up_anyway_keeps_only_what_it_calls() {
+    let search = FunctionSpec {
+        replicas_min: 1,
+        ..member("")
+    };
+    let running = woken(&[("search", search)]).await;
+    running.become_ready(&["api", "search", "web"]).await;
+    running.connect_briefly("search", "api");
+
+    running.report_work("search", COMPUTING, 200).await;
+
+    running.check_group(GroupPhase::Asleep, &["api", "search"]);
 }

@@ -1,0 +1,108 @@
+//! Tests of the wait for a wake, and of the repeats after it.
+
+use super::*;
+
+/// A safe request to a proxy that answers 503 until it has noticed its backend.
+#[derive(Clone, Copy)]
+struct ProxiedRequest {
+    noticed_at: Instant,
+}
+
+impl Offer for ProxiedRequest {
+    type Response = StatusCode;
+
+    fn set_header(&mut self, _: HeaderName, _: HeaderValue) {}
+
+    fn copy_if_safe(&self) -> Option<Self> {
+        Some(*self)
+    }
+
+    async fn send(
+        self,
+        _: &Rc<Pool>,
+        _: &Arc<Endpoint>,
+    ) -> Result<StatusCode, ForwardFailure<Self>> {
+        if clock::now() < self.noticed_at {
+            return Ok(StatusCode::SERVICE_UNAVAILABLE);
+        }
+        Ok(StatusCode::OK)
+    }
+
+    fn status(status: &StatusCode) -> StatusCode {
+        *status
+    }
+}
+
+/// Returns the proxy's answer to one call, or `None` after a wake timeout. Times are in seconds.
+async fn answer(spec: &FunctionSpec, called: u64, ready: u64, noticed: u64) -> Option<u16> {
+    let registry = Registry::new("shop");
+    let (_trigger, drain) = drain::channel();
+    let mut gateway = gateway(&registry);
+    gateway.limits.wake_timeout = None;
+    let connection = connect(gateway, drain).await;
+
+    let asleep = put_pods(&registry, spec.clone(), &[], 0);
+    let request = ProxiedRequest {
+        noticed_at: clock::now() + Duration::from_secs(noticed),
+    };
+    let calling = async {
+        tokio::time::sleep(Duration::from_secs(called)).await;
+        let function = reload(&connection, &asleep).unwrap();
+        let call = AuthorizedCall::public(&function, || unreachable!("no private paths")).unwrap();
+        let now = Tick::of(clock::now());
+        forward(&connection, call, request, Placement::ANY, now, &mut None).await
+    };
+    let starting = async {
+        tokio::time::sleep(Duration::from_secs(ready)).await;
+        put_pods(&registry, spec.clone(), &["proxy"], 1);
+    };
+
+    let (result, ()) = futures::future::join(calling, starting).await;
+    match result {
+        Ok(forwarded) => Some(forwarded.response.as_u16()),
+        Err(ForwardFailure::Final(Rejection::WakeTimeout { .. })) => None,
+        Err(_) => panic!("expected a response or a wake timeout"),
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_waits_until_the_progress_deadline_unless_its_timeout_is_lowered() {
+    for (http_timeout, ready, expected) in [
+        (120, 590, Some(200)),
+        (120, 610, None),
+        (900, 890, Some(200)),
+        (30, 40, None),
+    ] {
+        let mut spec = FunctionSpec::default();
+        spec.sync_calls.http_timeout = Duration::from_secs(http_timeout);
+
+        assert_eq!(answer(&spec, 0, ready, 0).await, expected, "{ready} s");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_held_requests_and_reloads_are_repeated_for_a_limited_time() {
+    for (has_waiting_page, called, noticed, expected) in [
+        (false, 0, 230, 200),
+        (false, 0, 240, 503),
+        (false, 201, 210, 503),
+        (true, 201, 230, 200),
+        (true, 201, 240, 503),
+        (true, 206, 210, 503),
+    ] {
+        let mut spec = FunctionSpec::default();
+        spec.web.has_waiting_page = has_waiting_page;
+
+        let status = answer(&spec, called, 200, noticed).await;
+        assert_eq!(status, Some(expected), "{called} s, {noticed} s");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_short_timeout_ends_the_repeats_early() {
+    let mut spec = FunctionSpec::default();
+    spec.sync_calls.http_timeout = Duration::from_secs(10);
+
+    assert_eq!(answer(&spec, 0, 5, 12).await, Some(200));
+    assert_eq!(answer(&spec, 0, 5, 20).await, Some(503));
+}

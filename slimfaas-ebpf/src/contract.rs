@@ -616,7 +616,7 @@ record! {
         0 => container: u64,
         /// Time of its start, in nanoseconds of `CLOCK_MONOTONIC`.
         8 => started_at: u64,
-        /// The cgroup whose [`COMMANDS_PER_POD`] the entry counts against.
+        /// Identifies the pod whose [`COMMANDS_PER_POD`] the entry counts against.
         16 => pod: u64,
     }
 }
@@ -624,7 +624,7 @@ record! {
 record! {
     /// Offsets in the running kernel's structures, in bytes.
     #[derive(Debug)]
-    pub struct TaskLayout: 24 bytes {
+    pub struct TaskLayout: 28 bytes {
         /// `task_struct.real_parent`.
         0 => parent: u32,
         /// `task_struct.cgroups`.
@@ -637,6 +637,8 @@ record! {
         16 => init: u32,
         /// `task_struct.tgid`.
         20 => process_id: u32,
+        /// `nsproxy.net_ns`.
+        24 => network_namespace: u32,
     }
 }
 

@@ -35,20 +35,6 @@ pub(crate) fn identity_of_current_process() -> Identity {
     identity
 }
 
-/// Returns the innermost registered cgroup of the current process. For a pod that the agent does not
-/// know yet, that is the parent of all pods.
-#[inline(always)]
-pub(crate) fn pod_of_current_process() -> u64 {
-    for below in 1..=CGROUP_LEVELS {
-        // SAFETY: the helper takes any number.
-        let cgroup = unsafe { bpf_get_current_ancestor_cgroup_id(CGROUP_LEVELS - below) };
-        if cgroup != 0 && CGROUPS.get_ptr_mut(cgroup).is_some() {
-            return cgroup;
-        }
-    }
-    0
-}
-
 #[inline(always)]
 fn is_pod(identity: Identity) -> bool {
     identity != Identity::NONE && identity != Identity::NODE

@@ -12,7 +12,7 @@ use aya_ebpf::programs::RawTracePointContext;
 use slimfaas_ebpf::contract::{COMMANDS_MAX, COMMANDS_PER_POD, ExecCommand};
 
 use super::connections::add;
-use super::{cgroup, maps};
+use super::maps;
 
 /// A map of processes, of which each pod has a share. A pod would refill the map at once if the
 /// agent enforced the share by eviction.
@@ -80,7 +80,7 @@ pub(crate) fn command_started(_context: RawTracePointContext) -> i32 {
             // SAFETY: the helper has no arguments.
             container: unsafe { bpf_get_current_cgroup_id() },
             started_at: maps::now(),
-            pod: cgroup::pod_of_current_process(),
+            pod: current_pod().unwrap_or(0),
         };
         // A shell that replaces itself with a program keeps its entry.
         ProcessMap::Commands.insert(thread_id(), command);
@@ -113,6 +113,16 @@ pub(crate) fn command_ended(_context: RawTracePointContext) -> i32 {
     ProcessMap::Commands.remove(thread_id());
     ProcessMap::Descendants.remove(thread_id());
     0
+}
+
+/// Identifies a pod by the network namespace that its containers share. On Linux 5.10, a tracepoint
+/// cannot ask for the pod's cgroup.
+#[inline(always)]
+fn current_pod() -> Option<u64> {
+    let layout = maps::TASK_LAYOUT.get(0)?;
+    // SAFETY: the helper has no arguments.
+    let task = unsafe { bpf_get_current_task() };
+    field(field(task, layout.namespaces)?, layout.network_namespace)
 }
 
 #[inline(always)]

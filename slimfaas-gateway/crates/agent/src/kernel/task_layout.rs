@@ -21,6 +21,7 @@ pub(super) fn parse(bytes: &[u8]) -> Option<TaskLayout> {
         pid_namespace: types.offset("nsproxy", "pid_ns_for_children")?,
         init: types.offset("pid_namespace", "child_reaper")?,
         process_id: types.offset("task_struct", "tgid")?,
+        network_namespace: types.offset("nsproxy", "net_ns")?,
     })
 }
 

@@ -171,7 +171,6 @@ fn load_onto(
     let used_names = apply_options(&mut draft, &vars);
     otel::apply(&mut draft, &vars);
     resolve::resolve_dependent_options(&mut draft);
-    otlp::merge_into_config(&mut draft);
     warn_of_unused_variables(&mut draft, &vars, &used_names);
 
     let ConfigDraft {

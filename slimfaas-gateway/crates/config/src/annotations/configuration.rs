@@ -118,10 +118,13 @@ fn read_async_options(section: &mut JsonObject<'_>, last: &AsyncOptions) -> Asyn
         .or_default_or_last(false, last.accepted_is_success);
 
     let last_header = last.key_header.as_ref();
+    let last_name = last_header.map_or("Idempotency-Key", HeaderName::as_str);
     let key_header = section
-        .header_name(
+        .field(
             "IdempotencyKeyHeader",
-            last_header.map_or("Idempotency-Key", HeaderName::as_str),
+            "a header name",
+            last_name,
+            |value| value.as_str()?.parse::<HeaderName>().ok(),
         )
         .map(Some)
         .or_default_or_last(None, last_header.cloned());
@@ -169,8 +172,12 @@ fn read_request_interval(
         Some(interval) => format!("{:.3}", interval.as_secs_f64().recip()),
         None => "no limit".to_owned(),
     };
+    let range = REQUESTS_PER_SECOND;
+    let allowed = format!("a number from {} to {}", range.start(), range.end());
     section
-        .real_within("MaxRequestsPerSecond", &REQUESTS_PER_SECOND, &last_rate)
+        .field("MaxRequestsPerSecond", &allowed, &last_rate, |value| {
+            value.as_f64().filter(|rate| range.contains(rate))
+        })
         .map(|rate| Duration::from_secs_f64(rate.recip()))
 }
 

@@ -3,7 +3,6 @@
 use std::fmt::Debug;
 use std::ops::RangeInclusive;
 
-use http::HeaderName;
 use serde_json::{Map, Value};
 
 use super::draft::{AnnotationText, Problems};
@@ -111,27 +110,42 @@ impl<'p> JsonObject<'p> {
         JsonObject::new(self.problems, self.key, path, fields)
     }
 
+    /// Takes a field, and reports it if `parse` rejects it. `allowed` describes the valid values.
+    pub(super) fn field<T>(
+        &mut self,
+        name: &'static str,
+        allowed: &str,
+        fallback: &str,
+        parse: impl FnOnce(&Value) -> Option<T>,
+    ) -> JsonField<T> {
+        self.expected_names.push(name);
+        let Some(value) = self.fields.remove(name).filter(|value| !value.is_null()) else {
+            return JsonField::Absent;
+        };
+        if let Some(parsed) = parse(&value) {
+            return JsonField::Given(parsed);
+        }
+
+        let reason = invalid_message(&show(&value), allowed, fallback);
+        let message = format!("{}{name}: {reason}", self.prefix());
+        self.problems.push(self.key, message);
+        JsonField::Invalid
+    }
+
     pub(super) fn object(
         &mut self,
         name: &'static str,
         fallback: &str,
     ) -> JsonField<JsonObject<'_>> {
-        match self.take(name) {
-            None => JsonField::Absent,
-            Some(Value::Object(fields)) => {
-                let path = format!("{}{name}", self.prefix());
-                JsonField::Given(JsonObject::new(self.problems, self.key, path, fields))
-            }
-            Some(other) => self.report_invalid(name, &other, "an object", fallback),
-        }
+        let fields = self.field(name, "an object", fallback, |value| {
+            value.as_object().cloned()
+        });
+        let path = format!("{}{name}", self.prefix());
+        fields.map(|fields| JsonObject::new(self.problems, self.key, path, fields))
     }
 
     pub(super) fn list(&mut self, name: &'static str, fallback: &str) -> JsonField<Vec<Value>> {
-        match self.take(name) {
-            None => JsonField::Absent,
-            Some(Value::Array(values)) => JsonField::Given(values),
-            Some(other) => self.report_invalid(name, &other, "a list", fallback),
-        }
+        self.field(name, "a list", fallback, |value| value.as_array().cloned())
     }
 
     /// Takes a field that must be a list of at most `count_max` whole numbers in `range`. One
@@ -144,28 +158,18 @@ impl<'p> JsonObject<'p> {
         count_max: usize,
         fallback: &dyn Debug,
     ) -> JsonField<Vec<u32>> {
-        let Some(value) = self.take(name) else {
-            return JsonField::Absent;
-        };
-
-        if let Value::Array(items) = &value
-            && items.len() <= count_max
-        {
-            let numbers: Option<Vec<u32>> = items
-                .iter()
-                .map(|item| integer_in_range(item, range))
-                .collect();
-            if let Some(numbers) = numbers {
-                return JsonField::Given(numbers);
-            }
-        }
-
         let allowed = format!(
             "a list of at most {count_max} whole numbers from {} to {}",
             range.start(),
             range.end()
         );
-        self.report_invalid(name, &value, &allowed, &format!("{fallback:?}"))
+        self.field(name, &allowed, &format!("{fallback:?}"), |value| {
+            let items = value.as_array().filter(|items| items.len() <= count_max)?;
+            items
+                .iter()
+                .map(|item| integer_in_range(item, range))
+                .collect()
+        })
     }
 
     pub(super) fn integer(
@@ -174,75 +178,20 @@ impl<'p> JsonObject<'p> {
         range: &RangeInclusive<u32>,
         fallback: &str,
     ) -> JsonField<u32> {
-        let Some(value) = self.take(name) else {
-            return JsonField::Absent;
-        };
-
-        match integer_in_range(&value, range) {
-            Some(number) => JsonField::Given(number),
-            None => {
-                let allowed = format!("a whole number from {} to {}", range.start(), range.end());
-                self.report_invalid(name, &value, &allowed, fallback)
-            }
-        }
-    }
-
-    pub(super) fn real(&mut self, name: &'static str, fallback: &str) -> JsonField<f64> {
-        let Some(value) = self.take(name) else {
-            return JsonField::Absent;
-        };
-        match value.as_f64().filter(|number| number.is_finite()) {
-            Some(number) => JsonField::Given(number),
-            None => self.report_invalid(name, &value, "a number", fallback),
-        }
-    }
-
-    pub(super) fn real_within(
-        &mut self,
-        name: &'static str,
-        range: &RangeInclusive<f64>,
-        fallback: &str,
-    ) -> JsonField<f64> {
-        let Some(value) = self.take(name) else {
-            return JsonField::Absent;
-        };
-        match value.as_f64().filter(|number| range.contains(number)) {
-            Some(number) => JsonField::Given(number),
-            None => {
-                let allowed = format!("a number from {} to {}", range.start(), range.end());
-                self.report_invalid(name, &value, &allowed, fallback)
-            }
-        }
+        let allowed = format!("a whole number from {} to {}", range.start(), range.end());
+        self.field(name, &allowed, fallback, |value| {
+            integer_in_range(value, range)
+        })
     }
 
     pub(super) fn flag(&mut self, name: &'static str, fallback: &str) -> JsonField<bool> {
-        match self.take(name) {
-            None => JsonField::Absent,
-            Some(Value::Bool(flag)) => JsonField::Given(flag),
-            Some(other) => self.report_invalid(name, &other, "true or false", fallback),
-        }
+        self.field(name, "true or false", fallback, Value::as_bool)
     }
 
     pub(super) fn text(&mut self, name: &'static str, fallback: &str) -> JsonField<String> {
-        match self.take(name) {
-            None => JsonField::Absent,
-            Some(Value::String(text)) => JsonField::Given(text),
-            Some(other) => self.report_invalid(name, &other, "a text", fallback),
-        }
-    }
-
-    pub(super) fn header_name(
-        &mut self,
-        name: &'static str,
-        fallback: &str,
-    ) -> JsonField<HeaderName> {
-        let Some(value) = self.take(name) else {
-            return JsonField::Absent;
-        };
-        match value.as_str().and_then(|text| text.parse().ok()) {
-            Some(header) => JsonField::Given(header),
-            None => self.report_invalid(name, &value, "a header name", fallback),
-        }
+        self.field(name, "a text", fallback, |value| {
+            value.as_str().map(str::to_owned)
+        })
     }
 
     /// Takes a field that must be one of `words`, case sensitive.
@@ -252,17 +201,12 @@ impl<'p> JsonObject<'p> {
         words: &[(&str, T)],
         fallback: &str,
     ) -> JsonField<T> {
-        let Some(value) = self.take(name) else {
-            return JsonField::Absent;
-        };
-
-        match words.iter().find(|(word, _)| value.as_str() == Some(word)) {
-            Some((_, meaning)) => JsonField::Given(*meaning),
-            None => {
-                let allowed: Vec<&str> = words.iter().map(|(word, _)| *word).collect();
-                self.report_invalid(name, &value, &allowed.join(" or "), fallback)
-            }
-        }
+        let allowed: Vec<&str> = words.iter().map(|(word, _)| *word).collect();
+        self.field(name, &allowed.join(" or "), fallback, |value| {
+            let text = value.as_str()?;
+            let (_, meaning) = words.iter().find(|(word, _)| *word == text)?;
+            Some(*meaning)
+        })
     }
 
     /// Reports a problem of this object.
@@ -282,30 +226,12 @@ impl<'p> JsonObject<'p> {
         }
     }
 
-    fn take(&mut self, name: &'static str) -> Option<Value> {
-        self.expected_names.push(name);
-        self.fields.remove(name).filter(|value| !value.is_null())
-    }
-
     fn prefix(&self) -> String {
         if self.path.is_empty() {
             String::new()
         } else {
             format!("{}.", self.path)
         }
-    }
-
-    fn report_invalid<T>(
-        &mut self,
-        name: &str,
-        found: &Value,
-        allowed: &str,
-        fallback: &str,
-    ) -> JsonField<T> {
-        let reason = invalid_message(&show(found), allowed, fallback);
-        let message = format!("{}{name}: {reason}", self.prefix());
-        self.problems.push(self.key, message);
-        JsonField::Invalid
     }
 }
 

@@ -80,16 +80,12 @@ fn read_scale(mut document: JsonObject<'_>, last: ScaleSpec) -> ScaleSpec {
         .or_default_or_last(false, last.from_zero);
 
     // Sources are read first, because triggers refer to them by name.
-    let sources = match bounded_list(&mut document, "Sources", SOURCES_MAX, LAST_OR_NONE) {
-        JsonField::Absent => Vec::new(),
-        JsonField::Invalid => last.sources,
-        JsonField::Given(entries) => read_sources(&mut document, entries),
-    };
-    let triggers = match bounded_list(&mut document, "Triggers", TRIGGERS_MAX, LAST_OR_NONE) {
-        JsonField::Absent => Vec::new(),
-        JsonField::Invalid => last.triggers,
-        JsonField::Given(entries) => read_triggers(&mut document, entries, &sources),
-    };
+    let sources = bounded_list(&mut document, "Sources", SOURCES_MAX, LAST_OR_NONE)
+        .map(|entries| read_sources(&mut document, entries))
+        .or_default_or_last(Vec::new(), last.sources);
+    let triggers = bounded_list(&mut document, "Triggers", TRIGGERS_MAX, LAST_OR_NONE)
+        .map(|entries| read_triggers(&mut document, entries, &sources))
+        .or_default_or_last(Vec::new(), last.triggers);
 
     let by_demand = document
         .flag("Demand", LAST_OR_NONE)
@@ -293,7 +289,9 @@ fn read_trigger(mut entry: JsonObject<'_>, sources: &[ScaleSource]) -> ScaleTrig
         .unwrap_or(MetricType::AverageValue);
     let metric_name = entry.text("MetricName", "no name").unwrap_or(String::new());
     let query = entry.text("Query", "no query").unwrap_or(String::new());
-    let threshold = entry.real("Threshold", "0").unwrap_or(0.0);
+    let threshold = entry
+        .field("Threshold", "a number", "0", Value::as_f64)
+        .unwrap_or(0.0);
     let source = entry.text("Source", "none").given();
 
     // The fallbacks for the query and the threshold fail these checks too.

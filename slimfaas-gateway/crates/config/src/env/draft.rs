@@ -1,13 +1,11 @@
 //! The parsed options, before those that depend on each other are resolved.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use http::Uri;
 use slimfaas_model::problem::Problem;
 
 use super::values::OptionError;
-use crate::otlp::OtlpProtocol;
 use crate::settings::{Config, CorsOrigins};
 
 /// A configuration that is being built. All fields start empty; the options' defaults fill them (a
@@ -61,32 +59,11 @@ impl OrchestratorKind {
     }
 }
 
-/// The raw telemetry options, before common and per-signal settings are merged.
+/// The telemetry options of SlimFaas (.NET), before the `OTEL_` variables are read.
 #[derive(Default)]
 pub(super) struct OtlpDraft {
     pub(super) is_enabled: Option<bool>,
-    pub(super) is_disabled: bool,
     /// Endpoint from the .NET option; implies OTLP over gRPC.
-    pub(super) dotnet_endpoint: Option<Uri>,
-    pub(super) service_name: Option<String>,
-    pub(super) all: TargetDraft,
-    pub(super) traces: TargetDraft,
-    pub(super) metrics: TargetDraft,
-    pub(super) logs: TargetDraft,
-}
-
-#[derive(Default)]
-pub(super) struct TargetDraft {
     pub(super) endpoint: Option<Uri>,
-    pub(super) protocol: Option<OtlpProtocol>,
-    pub(super) timeout: Option<Duration>,
-    /// Timeout of the signal's processor or reader, which can only shorten `timeout`.
-    pub(super) export_timeout: Option<Duration>,
-    /// An endpoint without a scheme uses no TLS.
-    pub(super) is_insecure: Option<bool>,
-    pub(super) certificate: Option<PathBuf>,
-    pub(super) client_certificate: Option<PathBuf>,
-    pub(super) client_key: Option<PathBuf>,
-    /// The signal is disabled by `OTEL_…_EXPORTER=none`.
-    pub(super) is_off: bool,
+    pub(super) service_name: Option<String>,
 }

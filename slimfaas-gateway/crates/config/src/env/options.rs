@@ -1,11 +1,10 @@
 //! The table of options: names, defaults, allowed values, meaning and the reason of each default.
 
-use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use super::draft::OrchestratorKind;
 use super::otlp::OTLP_OPTIONS;
-use super::schema::OptionValue::{Bytes, Integer, List, Seconds, Text};
+use super::schema::OptionValue::{Bytes, Flag, Integer, List, Seconds, Text};
 use super::schema::{DAY_MS, EnvOption, HOUR_MS, MINUTE_MS, set};
 use super::values::{self, OptionError};
 use crate::settings::{DashboardAccess, LogFormat};
@@ -37,17 +36,6 @@ fn narrow<T: TryFrom<u64>>(number: u64) -> T {
         .ok()
         .expect("the option's range fits its type")
 }
-
-/// Parses a size that is unset by default.
-fn size(text: &str, range: RangeInclusive<u64>, allowed: &str) -> Result<Option<u64>, OptionError> {
-    values::bytes(text, &range)
-        .map(Some)
-        .ok_or_else(|| OptionError::allowed(allowed))
-}
-
-const QUEUE_BYTES: &str = "1MiB to 1024TiB";
-const VOLUME_BYTES: &str = "8MiB to 1024TiB";
-const FILE_BYTES: &str = "0 to 1024TiB";
 
 const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
@@ -85,10 +73,8 @@ const OPTIONS: &[EnvOption] = &[
               [join at run time](../operations/namespaces.md#namespaces-that-come-and-go). The \
               gateway's service account then needs a ClusterRole.",
         value: Text("one label as `KEY=VALUE`", |draft, text| {
-            set(
-                &mut draft.config.namespace_label,
-                values::namespace_label(text).map(Some),
-            )
+            draft.config.namespace_label = Some(values::namespace_label(text)?);
+            Ok(())
         }),
     },
     EnvOption {
@@ -99,10 +85,8 @@ const OPTIONS: &[EnvOption] = &[
         value: List(
             "`group/version/Kind/resource`, separated by commas, or the chart's rows as JSON",
             |draft, text| {
-                set(
-                    &mut draft.config.workload_kinds,
-                    crate::workload_kinds::parse(text).map_err(Into::into),
-                )
+                draft.config.workload_kinds = crate::workload_kinds::parse(text)?;
+                Ok(())
             },
         ),
     },
@@ -114,10 +98,8 @@ const OPTIONS: &[EnvOption] = &[
               not contain another port of the gateway. Without it, no Service leads to a \
               gateway.",
         value: Text("a range such as `20000-21999`", |draft, text| {
-            set(
-                &mut draft.config.service_ports,
-                values::port_range(text).map(Some),
-            )
+            draft.config.service_ports = Some(values::port_range(text)?);
+            Ok(())
         }),
     },
     EnvOption {
@@ -189,12 +171,7 @@ const OPTIONS: &[EnvOption] = &[
         doc: "Accept any certificate from `https://` functions and event targets, which lets an \
               attacker on the network impersonate them. Prefer naming their CA in \
               `SSL_CERT_FILE`.",
-        value: Text("`true`, `false`", |draft, text| {
-            set(
-                &mut draft.config.skips_tls_verification,
-                values::boolean(text),
-            )
-        }),
+        value: Flag(|draft, on| draft.config.skips_tls_verification = on),
     },
     EnvOption {
         names: &[PORTS, "SLIMFAAS_PORTS"],
@@ -263,9 +240,7 @@ const OPTIONS: &[EnvOption] = &[
         doc: "Enables the fast path, which forwards ordinary HTTP/1.1 requests without hyper, at \
               less than half the CPU time. Set it to `false` to rule out the fast path when \
               troubleshooting.",
-        value: Text("`true`, `false`", |draft, text| {
-            set(&mut draft.config.fast_path, values::boolean(text))
-        }),
+        value: Flag(|draft, on| draft.config.fast_path = on),
     },
     EnvOption {
         names: &["SlimFaas__TrustedProxies"],
@@ -314,9 +289,7 @@ const OPTIONS: &[EnvOption] = &[
         doc: "Hides private functions and jobs from external callers in the status and wake \
               routes, which include them by default as in SlimFaas (.NET). `/metrics` then needs \
               the viewer's or administrator's token ([api.md](api.md#hiding-private-functions)).",
-        value: Text("`true`, `false`", |draft, text| {
-            set(&mut draft.config.hides_private, values::boolean(text))
-        }),
+        value: Flag(|draft, on| draft.config.hides_private = on),
     },
     EnvOption {
         names: &["SlimFaas__CorsAllowOrigin", "SLIMFAAS_CORS_ALLOW_ORIGIN"],
@@ -382,12 +355,7 @@ const OPTIONS: &[EnvOption] = &[
         ],
         default: "false",
         doc: "Functions that were never called count as called when the gateway starts.",
-        value: Text("`true`, `false`", |draft, text| {
-            set(
-                &mut draft.config.awake_when_never_called,
-                values::boolean(text),
-            )
-        }),
+        value: Flag(|draft, on| draft.config.awake_when_never_called = on),
     },
     EnvOption {
         names: &["SlimFaas__MetricsScraping__ScrapeIntervalMilliseconds"],
@@ -406,12 +374,7 @@ const OPTIONS: &[EnvOption] = &[
               their routes. It begins after the [wait for \
               EndpointSlices](../operations/kubernetes.md#upgrade). When not set: 5 on \
               Kubernetes, else 0.",
-        value: Text("0 to 3600 seconds", |draft, text| {
-            let delay = values::duration(text, &(0..=HOUR_MS))
-                .ok_or_else(|| OptionError::allowed("0 to 3600 seconds"))?;
-            draft.drain_delay = Some(delay);
-            Ok(())
-        }),
+        value: Seconds(0..=HOUR_MS, |draft, time| draft.drain_delay = Some(time)),
     },
     EnvOption {
         names: &["SlimFaas__DrainTimeoutSeconds"],
@@ -427,11 +390,8 @@ const OPTIONS: &[EnvOption] = &[
         doc: "Memory from which the gateway derives its budgets \
               ([sizing.md](../operations/sizing.md)). When not set: the container's memory limit, \
               if it has one.",
-        value: Text("60MiB to 1TiB", |draft, text| {
-            set(
-                &mut draft.config.limits.memory_bytes,
-                size(text, 60 * MIB..=TIB, "60MiB to 1TiB"),
-            )
+        value: Bytes(60 * MIB..=TIB, |draft, n| {
+            draft.config.limits.memory_bytes = Some(n)
         }),
     },
     EnvOption {
@@ -445,11 +405,8 @@ const OPTIONS: &[EnvOption] = &[
               derived from the memory limit, and at most 16384. The effective limit is logged at \
               start, and is at most 3 for each 8 open files. At the limit, the client address \
               with most connections loses some, idle ones first.",
-        value: Text("1 to 1000000", |draft, text| {
-            let connections = values::integer(text, &(1..=1_000_000))
-                .ok_or_else(|| OptionError::allowed("1 to 1000000"))?;
-            draft.config.limits.connections = Some(connections);
-            Ok(())
+        value: Integer(1..=1_000_000, |draft, n| {
+            draft.config.limits.connections = Some(n)
         }),
     },
     EnvOption {
@@ -488,11 +445,8 @@ const OPTIONS: &[EnvOption] = &[
         doc: "The longest wait of a synchronous call for its function to start. When not set: \
               the workload's progress deadline, which is at least ten minutes, or an \
               `HttpTimeout` that is longer than that or shorter than its default.",
-        value: Text("0 to 86400000", |draft, text| {
-            let millis = values::integer(text, &(0..=DAY_MS))
-                .ok_or_else(|| OptionError::allowed("0 to 86400000 milliseconds"))?;
-            draft.config.limits.wake_timeout = Some(Duration::from_millis(millis));
-            Ok(())
+        value: Integer(0..=DAY_MS, |draft, millis| {
+            draft.config.limits.wake_timeout = Some(Duration::from_millis(millis))
         }),
     },
     EnvOption {
@@ -524,11 +478,8 @@ const OPTIONS: &[EnvOption] = &[
         default: "",
         doc: "Space that the directory may use, if less than its file system has. On Kubernetes, \
               the limits in the pod's spec apply too, such as the `sizeLimit` of an `emptyDir`.",
-        value: Text(VOLUME_BYTES, |draft, text| {
-            set(
-                &mut draft.config.store_volume_bytes,
-                size(text, 8 * MIB..=1024 * TIB, VOLUME_BYTES),
-            )
+        value: Bytes(8 * MIB..=1024 * TIB, |draft, n| {
+            draft.config.store_volume_bytes = Some(n)
         }),
     },
     EnvOption {
@@ -561,11 +512,8 @@ const OPTIONS: &[EnvOption] = &[
               likewise of its unread responses. One client may have eight ninths. \
               When not set: half of \
               `SlimFaas__Queue__Bytes`.",
-        value: Text(QUEUE_BYTES, |draft, text| {
-            set(
-                &mut draft.config.queue.function_bytes,
-                size(text, MIB..=1024 * TIB, QUEUE_BYTES),
-            )
+        value: Bytes(MIB..=1024 * TIB, |draft, n| {
+            draft.config.queue.function_bytes = Some(n)
         }),
     },
     EnvOption {
@@ -579,10 +527,8 @@ const OPTIONS: &[EnvOption] = &[
         value: List(
             "`public`, IP addresses and networks, separated by commas; or `none`",
             |draft, text| {
-                set(
-                    &mut draft.config.callback_networks,
-                    values::callback_networks(text).map(Some),
-                )
+                draft.config.callback_networks = Some(values::callback_networks(text)?);
+                Ok(())
             },
         ),
     },
@@ -593,10 +539,8 @@ const OPTIONS: &[EnvOption] = &[
               recognized](durable-calls.md#scope-of-a-key). Users with different values \
               do not share idempotency keys.",
         value: List("names of headers, separated by commas", |draft, text| {
-            set(
-                &mut draft.config.identity_headers,
-                values::header_names(text),
-            )
+            draft.config.identity_headers = values::header_names(text)?;
+            Ok(())
         }),
     },
     EnvOption {
@@ -644,12 +588,7 @@ const OPTIONS: &[EnvOption] = &[
         default: "true",
         doc: "Serve the [dashboard](../operations/dashboard.md), and the page at `/` of the \
               gateway's port.",
-        value: Text("`true`, `false`", |draft, text| {
-            set(
-                &mut draft.config.dashboard.is_enabled,
-                values::boolean(text),
-            )
-        }),
+        value: Flag(|draft, on| draft.config.dashboard.is_enabled = on),
     },
     EnvOption {
         names: &["SlimFaas__Dashboard__Port"],
@@ -657,11 +596,8 @@ const OPTIONS: &[EnvOption] = &[
         doc: "The dashboard's port. It is not one of the gateway's, so that pages of functions \
               have another origin. When not set: 5001, in local mode 30019, or any free one if \
               that is in use.",
-        value: Text("0 to 65535", |draft, text| {
-            let port = values::integer(text, &(0..=65_535))
-                .ok_or_else(|| OptionError::allowed("0 (any free port) to 65535"))?;
-            draft.config.dashboard.port = Some(narrow(port));
-            Ok(())
+        value: Integer(0..=65_535, |draft, n| {
+            draft.config.dashboard.port = Some(narrow(n))
         }),
     },
     EnvOption {
@@ -866,11 +802,8 @@ pub(super) const ADVANCED_OPTIONS: &[EnvOption] = &[
               calls that may be retried. When it is full, stalled bodies and those of the client \
               with most of them are rejected with 503, asynchronous calls with 429. Copies take \
               as much again. When not set: derived from the memory limit, and at most 24 MiB.",
-        value: Text("4MiB to 1TiB", |draft, text| {
-            set(
-                &mut draft.config.limits.buffered_bytes,
-                size(text, 4 * MIB..=TIB, "4MiB to 1TiB"),
-            )
+        value: Bytes(4 * MIB..=TIB, |draft, n| {
+            draft.config.limits.buffered_bytes = Some(n)
         }),
     },
     EnvOption {
@@ -948,9 +881,7 @@ pub(super) const ADVANCED_OPTIONS: &[EnvOption] = &[
         doc: "Declares that the directory is deleted when the gateway ends. The last gateway \
               then delivers queued requests before it stops. On Kubernetes, this is detected from \
               the pod's spec.",
-        value: Text("`true`, `false`", |draft, text| {
-            set(&mut draft.config.store_is_ephemeral, values::boolean(text))
-        }),
+        value: Flag(|draft, on| draft.config.store_is_ephemeral = on),
     },
     EnvOption {
         names: &["SlimFaas__Queue__Elements"],
@@ -968,11 +899,8 @@ pub(super) const ADVANCED_OPTIONS: &[EnvOption] = &[
               When not set: an eighth of the volume, and at most 8 GiB. More than an eighth can \
               fill the volume, and is logged as a warning ([sizing.md](../operations/sizing.md)). \
               The smallest value among the gateways applies.",
-        value: Text(QUEUE_BYTES, |draft, text| {
-            set(
-                &mut draft.config.queue.total_bytes,
-                size(text, MIB..=1024 * TIB, QUEUE_BYTES),
-            )
+        value: Bytes(MIB..=1024 * TIB, |draft, n| {
+            draft.config.queue.total_bytes = Some(n)
         }),
     },
     EnvOption {
@@ -981,11 +909,8 @@ pub(super) const ADVANCED_OPTIONS: &[EnvOption] = &[
         doc: "Space on the store's volume that is reserved for the log and for accepted \
               requests. Asynchronous calls that would use it get 507. When not set: a sixteenth \
               of the volume, and at most 256 MiB.",
-        value: Text(FILE_BYTES, |draft, text| {
-            set(
-                &mut draft.config.queue.disk_reserve,
-                size(text, 0..=1024 * TIB, FILE_BYTES),
-            )
+        value: Bytes(0..=1024 * TIB, |draft, n| {
+            draft.config.queue.disk_reserve = Some(n)
         }),
     },
     EnvOption {
@@ -1033,11 +958,8 @@ pub(super) const ADVANCED_OPTIONS: &[EnvOption] = &[
               more than it leaves free for others. When not set: 1/32 of the store's volume, or \
               without a store half of the disk, and at most 2 GiB. \
               `SlimFaas__Queue__DiskReserveBytes` applies too: below it publishers get 507.",
-        value: Text(FILE_BYTES, |draft, text| {
-            set(
-                &mut draft.config.events.file_bytes,
-                size(text, 0..=1024 * TIB, FILE_BYTES),
-            )
+        value: Bytes(0..=1024 * TIB, |draft, n| {
+            draft.config.events.file_bytes = Some(n)
         }),
     },
 ];

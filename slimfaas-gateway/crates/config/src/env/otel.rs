@@ -7,7 +7,7 @@
 //!   resource's attributes percent-encoded.
 //! - The crates do not know the other variables.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -16,11 +16,12 @@ use http::Uri;
 use slimfaas_model::net::percent;
 use slimfaas_model::problem::Problem;
 
-use super::draft::{ConfigDraft, TargetDraft};
+use super::draft::{ConfigDraft, OtlpDraft};
 use super::schema::DAY_MS;
 use super::values::{self, OptionError};
 use crate::otlp::{
-    AttributeLimits, BatchOptions, HistogramAggregation, OtlpProtocol, PropagatorName, TraceSampler,
+    AttributeLimits, BatchOptions, HistogramAggregation, OtlpProtocol, OtlpTarget, PropagatorName,
+    TraceSampler,
 };
 use crate::text::{entries, quoted};
 
@@ -52,6 +53,11 @@ const PROPAGATORS: &str =
 const SAMPLERS: &str =
     "`always_on`, `always_off`, `traceidratio`, or one of them after `parentbased_`";
 
+const LOCAL_HTTP: &str = "http://localhost:4318";
+const LOCAL_GRPC: &str = "http://localhost:4317";
+const GRPC_PORT: u16 = 4317;
+
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 const DEFAULT_METRIC_INTERVAL: Duration = Duration::from_secs(60);
 const DEFAULT_BATCH_DELAY: Duration = Duration::from_secs(1);
 const DEFAULT_PROPAGATORS: [PropagatorName; 2] =
@@ -69,7 +75,7 @@ pub(super) fn apply(draft: &mut ConfigDraft, vars: &BTreeMap<String, String>) {
 
 /// Lists the variables that have an effect, here or in the OpenTelemetry crates.
 pub(super) fn names() -> impl Iterator<Item = &'static str> {
-    static READ_HERE: LazyLock<Vec<String>> = LazyLock::new(|| {
+    static READ_HERE: LazyLock<BTreeSet<String>> = LazyLock::new(|| {
         let no_vars = BTreeMap::new();
         let mut reader = OtelReader::new(&no_vars);
         reader.read_all(&mut ConfigDraft::default());
@@ -85,7 +91,7 @@ pub(super) fn names() -> impl Iterator<Item = &'static str> {
 struct OtelReader<'v> {
     vars: &'v BTreeMap<String, String>,
     /// The variables that were looked up.
-    names: Vec<String>,
+    names: BTreeSet<String>,
     warnings: Vec<Problem>,
 }
 
@@ -93,24 +99,26 @@ impl<'v> OtelReader<'v> {
     fn new(vars: &'v BTreeMap<String, String>) -> Self {
         Self {
             vars,
-            names: Vec::new(),
+            names: BTreeSet::new(),
             warnings: Vec::new(),
         }
     }
 
     /// Looks up every variable regardless of the others' values, which [`names`] relies on.
     fn read_all(&mut self, draft: &mut ConfigDraft) {
-        let exports = &mut draft.otlp;
-        exports.is_disabled = self.parse("OTEL_SDK_DISABLED", values::boolean) == Some(true);
-        exports.all = self.target("OTEL_EXPORTER_OTLP");
-        exports.traces = self.signal("TRACES", "OTEL_BSP_EXPORT_TIMEOUT");
-        exports.metrics = self.signal("METRICS", "OTEL_METRIC_EXPORT_TIMEOUT");
-        exports.logs = self.signal("LOGS", "OTEL_BLRP_EXPORT_TIMEOUT");
-
+        let dotnet = &draft.otlp;
         let otlp = &mut draft.config.otlp;
+        otlp.traces = self.target(dotnet, "TRACES", "OTEL_BSP_EXPORT_TIMEOUT");
+        otlp.metrics = self.target(dotnet, "METRICS", "OTEL_METRIC_EXPORT_TIMEOUT");
+        otlp.logs = self.target(dotnet, "LOGS", "OTEL_BLRP_EXPORT_TIMEOUT");
+
         otlp.resource = self
             .parse("OTEL_RESOURCE_ATTRIBUTES", pairs)
             .unwrap_or_default();
+        let from_attributes = take_service_name(&mut otlp.resource);
+        let service_name = dotnet.service_name.clone().or(from_attributes);
+        otlp.service_name = service_name.unwrap_or_else(|| "slimfaas".to_owned());
+
         otlp.metric_interval = self
             .parse("OTEL_METRIC_EXPORT_INTERVAL", interval)
             .unwrap_or(DEFAULT_METRIC_INTERVAL);
@@ -130,25 +138,80 @@ impl<'v> OtelReader<'v> {
         otlp.sampler = self.sampler();
     }
 
-    fn target(&mut self, prefix: &str) -> TargetDraft {
-        TargetDraft {
-            endpoint: self.parse(&format!("{prefix}_ENDPOINT"), endpoint),
-            protocol: self.parse(&format!("{prefix}_PROTOCOL"), protocol),
-            timeout: self.parse(&format!("{prefix}_TIMEOUT"), timeout),
-            is_insecure: self.parse(&format!("{prefix}_INSECURE"), values::boolean),
-            certificate: self.file(&format!("{prefix}_CERTIFICATE")),
-            client_certificate: self.file(&format!("{prefix}_CLIENT_CERTIFICATE")),
-            client_key: self.file(&format!("{prefix}_CLIENT_KEY")),
-            ..TargetDraft::default()
+    /// Returns the target of one signal, or `None` if the signal is not exported.
+    fn target(
+        &mut self,
+        dotnet: &OtlpDraft,
+        signal: &str,
+        export_timeout_name: &str,
+    ) -> Option<OtlpTarget> {
+        let own_url = self.parse(&format!("OTEL_EXPORTER_OTLP_{signal}_ENDPOINT"), endpoint);
+        let common_url = self.parse("OTEL_EXPORTER_OTLP_ENDPOINT", endpoint);
+        let has_own_url = own_url.is_some();
+        let url = own_url.or(dotnet.endpoint.clone()).or(common_url);
+        let is_enabled = dotnet.is_enabled.unwrap_or(url.is_some());
+
+        let protocol = match self.exporter_option(signal, "PROTOCOL", protocol) {
+            Some(configured) => configured,
+            None if !has_own_url && dotnet.endpoint.is_some() => OtlpProtocol::Grpc,
+            None if url.as_ref().and_then(Uri::port_u16) == Some(GRPC_PORT) => OtlpProtocol::Grpc,
+            None => OtlpProtocol::HttpProtobuf,
+        };
+        let url = url.unwrap_or_else(|| match protocol {
+            OtlpProtocol::Grpc => Uri::from_static(LOCAL_GRPC),
+            OtlpProtocol::HttpProtobuf => Uri::from_static(LOCAL_HTTP),
+        });
+
+        // The specification appends the signal's path only to an endpoint for all signals.
+        let path = match protocol {
+            OtlpProtocol::Grpc => "/".to_owned(),
+            OtlpProtocol::HttpProtobuf if has_own_url => url.path().to_owned(),
+            OtlpProtocol::HttpProtobuf => {
+                let base = url.path().trim_end_matches('/');
+                format!("{base}/v1/{}", signal.to_ascii_lowercase())
+            }
+        };
+        let default_scheme = match self.exporter_option(signal, "INSECURE", values::boolean) {
+            Some(true) => "http",
+            Some(false) | None => "https",
+        };
+
+        // The timeout of the signal's processor or reader can only shorten that of a request.
+        let request_timeout = self.exporter_option(signal, "TIMEOUT", timeout);
+        let request_timeout = request_timeout.unwrap_or(DEFAULT_TIMEOUT);
+        let export_timeout = self.parse(export_timeout_name, timeout);
+
+        let target = OtlpTarget {
+            url: complete_url(&url, default_scheme, &path),
+            protocol,
+            timeout: request_timeout.min(export_timeout.unwrap_or(request_timeout)),
+            certificate: self.file(signal, "CERTIFICATE"),
+            client_certificate: self.file(signal, "CLIENT_CERTIFICATE"),
+            client_key: self.file(signal, "CLIENT_KEY"),
+        };
+
+        let is_sdk_disabled = self.parse("OTEL_SDK_DISABLED", values::boolean) == Some(true);
+        let is_off = self.is_export_off(&format!("OTEL_{signal}_EXPORTER"));
+        if !is_enabled || is_sdk_disabled || is_off {
+            return None;
         }
+        Some(target)
     }
 
-    fn signal(&mut self, signal: &str, export_timeout_name: &str) -> TargetDraft {
-        TargetDraft {
-            is_off: self.is_export_off(&format!("OTEL_{signal}_EXPORTER")),
-            export_timeout: self.parse(export_timeout_name, timeout),
-            ..self.target(&format!("OTEL_EXPORTER_OTLP_{signal}"))
-        }
+    /// Returns a setting of the signal's exporter, or else that of all exporters.
+    fn exporter_option<T>(
+        &mut self,
+        signal: &str,
+        suffix: &str,
+        parser: fn(&str) -> Result<T, OptionError>,
+    ) -> Option<T> {
+        let of_signal = self.parse(&format!("OTEL_EXPORTER_OTLP_{signal}_{suffix}"), parser);
+        let of_all_signals = self.parse(&format!("OTEL_EXPORTER_OTLP_{suffix}"), parser);
+        of_signal.or(of_all_signals)
+    }
+
+    fn file(&mut self, signal: &str, suffix: &str) -> Option<PathBuf> {
+        self.exporter_option(signal, suffix, |text| Ok(PathBuf::from(text)))
     }
 
     /// Returns whether a list of exporters turns the export over OTLP off. Others than
@@ -215,18 +278,17 @@ impl<'v> OtelReader<'v> {
             .unwrap_or(TraceSampler::Limited)
     }
 
-    fn file(&mut self, name: &str) -> Option<PathBuf> {
-        self.text(name).map(PathBuf::from)
-    }
-
     /// Returns the value of a variable, or `None` if it is absent or invalid.
     fn parse<T>(
         &mut self,
         name: &str,
         parser: impl FnOnce(&str) -> Result<T, OptionError>,
     ) -> Option<T> {
+        let was_read = self.names.contains(name);
         match parser(self.text(name)?) {
             Ok(value) => Some(value),
+            // Each signal reads the common variables, and one warning is enough.
+            Err(_) if was_read => None,
             Err(error) => {
                 self.warnings.push(invalid_value_warning(name, &error));
                 None
@@ -235,7 +297,7 @@ impl<'v> OtelReader<'v> {
     }
 
     fn text(&mut self, name: &str) -> Option<&'v str> {
-        self.names.push(name.to_owned());
+        self.names.insert(name.to_owned());
         self.vars.get(name).map(|text| text.trim())
     }
 
@@ -311,6 +373,13 @@ fn without_credentials(url: &str) -> Option<Uri> {
     Uri::from_parts(parts).ok()
 }
 
+/// Replaces the path of an endpoint, and adds a scheme if it has the form `host:port`.
+fn complete_url(endpoint: &Uri, default_scheme: &str, path: &str) -> Uri {
+    let scheme = endpoint.scheme_str().unwrap_or(default_scheme);
+    let host = endpoint.authority().expect("an endpoint has a host");
+    Uri::try_from(format!("{scheme}://{host}{path}")).expect("a URL with another path is valid")
+}
+
 fn is_collector_url(url: &Uri) -> bool {
     match url.scheme_str() {
         Some("http" | "https") => url.query().is_none(),
@@ -374,4 +443,10 @@ fn pair(entry: &str) -> Option<(String, String)> {
         return None;
     }
     Some((name.to_owned(), percent::decode(value.trim())?))
+}
+
+/// Removes `service.name` from the attributes, and returns its last value.
+fn take_service_name(attributes: &mut Vec<(String, String)>) -> Option<String> {
+    let removed = attributes.extract_if(.., |(name, _)| name == "service.name");
+    removed.last().map(|(_, value)| value)
 }

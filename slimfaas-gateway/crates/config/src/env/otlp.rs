@@ -1,25 +1,10 @@
 //! The telemetry options of SlimFaas (.NET). Together with the variables of `otel`, they decide
 //! where each signal is exported.
 
-use std::path::PathBuf;
-use std::time::Duration;
-
-use http::Uri;
-use http::uri::{PathAndQuery, Scheme};
-
-use super::draft::{ConfigDraft, OtlpDraft, TargetDraft};
 use super::otel::endpoint;
-use super::schema::OptionValue::{List, Text};
+use super::schema::OptionValue::{Flag, List, Text};
 use super::schema::{EnvOption, set};
-use super::values;
-use crate::otlp::{OtlpProtocol, OtlpTarget};
 use crate::text::entries;
-
-const LOCAL_HTTP: &str = "http://localhost:4318";
-const LOCAL_GRPC: &str = "http://localhost:4317";
-const GRPC_PORT: u16 = 4317;
-
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns whether a variable configures telemetry, so that an invalid value is only a warning.
 pub(super) fn is_telemetry_option(name: &str) -> bool {
@@ -33,9 +18,7 @@ pub(super) const OTLP_OPTIONS: &[EnvOption] = &[
         default: "",
         doc: "Whether traces, metrics and logs are exported over OTLP \
               ([telemetry.md](../operations/telemetry.md)). When not set: those with an endpoint.",
-        value: Text("`true`, `false`", |draft, text| {
-            set(&mut draft.otlp.is_enabled, values::boolean(text).map(Some))
-        }),
+        value: Flag(|draft, on| draft.otlp.is_enabled = Some(on)),
     },
     EnvOption {
         names: &["OpenTelemetry__Endpoint"],
@@ -43,7 +26,7 @@ pub(super) const OTLP_OPTIONS: &[EnvOption] = &[
         doc: "A collector that takes OTLP over gRPC, for all signals. Takes precedence over \
               `OTEL_EXPORTER_OTLP_ENDPOINT`.",
         value: Text("`http://…`, `https://…`", |draft, text| {
-            set(&mut draft.otlp.dotnet_endpoint, endpoint(text).map(Some))
+            set(&mut draft.otlp.endpoint, endpoint(text).map(Some))
         }),
     },
     EnvOption {
@@ -66,115 +49,11 @@ pub(super) const OTLP_OPTIONS: &[EnvOption] = &[
     },
 ];
 
-/// Merges the raw options into the configuration.
-pub(super) fn merge_into_config(draft: &mut ConfigDraft) {
-    let options = std::mem::take(&mut draft.otlp);
-    let otlp = &mut draft.config.otlp;
-
-    otlp.traces = options.target(&options.traces, "/v1/traces");
-    otlp.metrics = options.target(&options.metrics, "/v1/metrics");
-    otlp.logs = options.target(&options.logs, "/v1/logs");
-
-    let from_attributes = take_service_name(&mut otlp.resource);
-    let service_name = options.service_name.or(from_attributes);
-    otlp.service_name = service_name.unwrap_or_else(|| "slimfaas".to_owned());
-}
-
-/// Removes `service.name` from the attributes, and returns its last value.
-fn take_service_name(attributes: &mut Vec<(String, String)>) -> Option<String> {
-    let removed = attributes.extract_if(.., |(name, _)| name == "service.name");
-    removed.last().map(|(_, value)| value)
-}
-
-impl OtlpDraft {
-    /// Returns the target of one signal, or `None` if the signal is not exported.
-    fn target(&self, signal: &TargetDraft, path: &str) -> Option<OtlpTarget> {
-        let is_enabled = self.is_enabled.unwrap_or(self.endpoint(signal).is_some());
-        if !is_enabled || self.is_disabled || signal.is_off {
-            return None;
-        }
-
-        let protocol = self.protocol(signal);
-        let timeout = signal.timeout.or(self.all.timeout);
-        let timeout = timeout.unwrap_or(DEFAULT_TIMEOUT);
-        let file = |of: fn(&TargetDraft) -> &Option<PathBuf>| {
-            of(signal).as_ref().or(of(&self.all).as_ref()).cloned()
-        };
-        Some(OtlpTarget {
-            url: self.url(signal, protocol, path),
-            protocol,
-            timeout: timeout.min(signal.export_timeout.unwrap_or(timeout)),
-            certificate: file(|target| &target.certificate),
-            client_certificate: file(|target| &target.client_certificate),
-            client_key: file(|target| &target.client_key),
-        })
-    }
-
-    /// Returns the most specific endpoint that is configured for a signal.
-    fn endpoint<'a>(&'a self, signal: &'a TargetDraft) -> Option<&'a Uri> {
-        let common = self.dotnet_endpoint.as_ref().or(self.all.endpoint.as_ref());
-        signal.endpoint.as_ref().or(common)
-    }
-
-    fn protocol(&self, signal: &TargetDraft) -> OtlpProtocol {
-        if let Some(configured) = signal.protocol.or(self.all.protocol) {
-            return configured;
-        }
-
-        let uses_dotnet_endpoint = signal.endpoint.is_none() && self.dotnet_endpoint.is_some();
-        let port = self.endpoint(signal).and_then(Uri::port_u16);
-        if uses_dotnet_endpoint || port == Some(GRPC_PORT) {
-            OtlpProtocol::Grpc
-        } else {
-            OtlpProtocol::HttpProtobuf
-        }
-    }
-
-    fn url(&self, signal: &TargetDraft, protocol: OtlpProtocol, path: &str) -> Uri {
-        let endpoint = self
-            .endpoint(signal)
-            .map(|url| self.with_scheme(signal, url));
-        match (&endpoint, protocol) {
-            (Some(url), OtlpProtocol::Grpc) => with_path(url, "/"),
-            // The specification appends the signal's path only to an endpoint for all signals.
-            (Some(url), OtlpProtocol::HttpProtobuf) if signal.endpoint.is_some() => url.clone(),
-            (Some(url), OtlpProtocol::HttpProtobuf) => {
-                let base = url.path().trim_end_matches('/');
-                with_path(url, &format!("{base}{path}"))
-            }
-            (None, OtlpProtocol::Grpc) => Uri::from_static(LOCAL_GRPC),
-            (None, OtlpProtocol::HttpProtobuf) => with_path(&Uri::from_static(LOCAL_HTTP), path),
-        }
-    }
-
-    /// Completes an endpoint of the form `host:port`.
-    fn with_scheme(&self, signal: &TargetDraft, url: &Uri) -> Uri {
-        if url.scheme().is_some() {
-            return url.clone();
-        }
-
-        let mut parts = url.clone().into_parts();
-        parts.scheme = match signal.is_insecure.or(self.all.is_insecure) {
-            Some(true) => Some(Scheme::HTTP),
-            Some(false) | None => Some(Scheme::HTTPS),
-        };
-        parts.path_and_query = Some(PathAndQuery::from_static("/"));
-        Uri::from_parts(parts).expect("a scheme, a host and a path are a URL")
-    }
-}
-
-fn with_path(url: &Uri, path: &str) -> Uri {
-    let mut parts = url.clone().into_parts();
-    parts.path_and_query =
-        Some(PathAndQuery::try_from(path).expect("the end of a valid path is one"));
-    Uri::from_parts(parts).expect("a URL with another path is valid")
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::env::otel;
-    use crate::otlp::{Otlp, TraceSampler};
+    use crate::otlp::{Otlp, OtlpProtocol, TraceSampler};
 
     fn load(pairs: &[(&str, &str)]) -> Otlp {
         let vars = pairs

@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use self::OptionValue::{Bytes, Integer, List, Seconds, Text};
+use self::OptionValue::{Bytes, Flag, Integer, List, Seconds, Text};
 use super::draft::ConfigDraft;
 use super::values::{self, OptionError};
 
@@ -30,6 +30,7 @@ impl EnvOption {
 
 /// The type of an option, with a setter that stores the parsed value.
 pub(super) enum OptionValue {
+    Flag(fn(&mut ConfigDraft, bool)),
     Integer(RangeInclusive<u64>, fn(&mut ConfigDraft, u64)),
     /// A duration given in seconds. The range is in milliseconds.
     Seconds(RangeInclusive<u64>, fn(&mut ConfigDraft, Duration)),
@@ -49,11 +50,12 @@ pub(super) enum OptionValue {
 impl OptionValue {
     pub(super) fn parse(&self, draft: &mut ConfigDraft, text: &str) -> Result<(), OptionError> {
         match self {
+            // The default of options that are not set.
+            _ if text.is_empty() => {}
+            Flag(set) => set(draft, values::boolean(text)?),
             Integer(range, set) => set(draft, self.require(values::integer(text, range))?),
             Seconds(range, set) => set(draft, self.require(values::duration(text, range))?),
             Bytes(range, set) => set(draft, self.require(values::bytes(text, range))?),
-            // The default of options that are not set.
-            Text(..) | List(..) if text.is_empty() => {}
             Text(_, set) | List(_, set) => set(draft, text)?,
         }
         Ok(())
@@ -66,6 +68,7 @@ impl OptionValue {
     /// Describes the allowed values.
     pub(super) fn allowed(&self) -> String {
         match self {
+            Flag(_) => "`true`, `false`".to_owned(),
             Integer(range, _) => show_range(range, |number| number.to_string()),
             Seconds(range, _) => show_range(range, values::show_seconds) + " seconds",
             Bytes(range, _) => show_range(range, values::show_bytes),

@@ -634,7 +634,7 @@ fn ranges_hold_at_both_ends() {
                 (range, |n| n.to_string())
             }
             OptionValue::Seconds(range, _) => (range, values::show_seconds),
-            OptionValue::Text(..) | OptionValue::List(..) => continue,
+            OptionValue::Flag(_) | OptionValue::Text(..) | OptionValue::List(..) => continue,
         };
 
         let name = option.name();

@@ -290,9 +290,10 @@ fn evaluates_like_prometheus() -> Result<()> {
         for (expression, answer) in expressions.iter().zip(answers) {
             let query = promql::parse(expression)
                 .map_err(|error| TestCaseError::fail(format!("{expression}: {error}")))?;
-            let Ok(value) =
-                eval::evaluate_series(&query, &samples, Duration::from_secs(NOW_SECS), look_back)
-            else {
+            let now = Duration::from_secs(NOW_SECS);
+            let mut work = eval::WORK_MAX;
+            let evaluation = eval::Evaluation::new(&samples, now, look_back, &mut work);
+            let Ok(value) = evaluation.series(&query) else {
                 continue;
             };
             let own = own_results(value);

@@ -102,7 +102,10 @@ impl Propagators {
     }
 }
 
-fn read_parent(format: &dyn TextMapPropagator, carrier: &dyn Carrier) -> Option<RemoteParent> {
+pub(crate) fn read_parent(
+    format: &dyn TextMapPropagator,
+    carrier: &dyn Carrier,
+) -> Option<RemoteParent> {
     let context = format.extract_with_context(&Context::new(), &SpanHeaders(carrier));
     let span = context.span();
     let parent = span.span_context();

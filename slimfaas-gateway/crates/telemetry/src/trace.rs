@@ -2,14 +2,14 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use opentelemetry::Context;
-use opentelemetry::propagation::{Extractor, Injector, TextMapPropagator as _};
-use opentelemetry::trace::{SpanContext, SpanKind, TraceContextExt as _, TraceFlags, TraceState};
+use opentelemetry::trace::{SpanContext, SpanKind, TraceFlags, TraceState};
 pub use opentelemetry::trace::{SpanId, TraceId};
 use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::trace::{Sampler as SdkSampler, SamplingDecision, ShouldSample as _};
 use slimfaas_config::otlp::TraceSampler;
 use slimfaas_platform::clock::Tick;
+
+use crate::propagation::read_parent;
 
 /// New traces that are recorded in any case, per second.
 pub(crate) const NEW_PER_SECOND: u32 = 100;
@@ -37,32 +37,15 @@ pub struct TraceContext {
 impl TraceContext {
     /// Reads a `traceparent`.
     pub fn parse(header: &[u8]) -> Option<Self> {
-        let header = std::str::from_utf8(header).ok()?;
-        if !has_complete_fields(header) {
-            return None;
-        }
-
-        let context = TraceContextPropagator::new()
-            .extract_with_context(&Context::new(), &Traceparent(header));
-        let span = context.span();
-        let parent = span.span_context();
-        if !parent.is_valid() {
-            return None;
-        }
-
-        Some(Self {
-            trace: parent.trace_id(),
-            span: parent.span_id(),
-            is_sampled: parent.is_sampled(),
-        })
+        let headers = vec![("traceparent".to_owned(), header)];
+        let parent = read_parent(&TraceContextPropagator::new(), &headers)?;
+        Some(parent.context)
     }
 
     /// Formats the context as the value of a `traceparent` header.
     pub fn header(&self) -> String {
-        let context = Context::new().with_remote_span_context(self.span_context());
-        let mut header = Traceparent(String::new());
-        TraceContextPropagator::new().inject_context(&context, &mut header);
-        header.0
+        let flags = u8::from(self.is_sampled);
+        format!("00-{}-{}-{flags:02x}", self.trace, self.span)
     }
 
     /// Returns the context of another span of the same trace.
@@ -84,27 +67,6 @@ pub(crate) fn has_complete_fields(header: &str) -> bool {
         .take(FIELD_DIGITS.len())
         .map(|field| field.bytes().take_while(u8::is_ascii_hexdigit).count())
         .eq(FIELD_DIGITS)
-}
-
-/// A carrier of `traceparent` alone, since `tracestate` passes through the gateway unchanged.
-struct Traceparent<T>(T);
-
-impl Extractor for Traceparent<&str> {
-    fn get(&self, key: &str) -> Option<&str> {
-        (key == "traceparent").then_some(self.0)
-    }
-
-    fn keys(&self) -> Vec<&str> {
-        vec!["traceparent"]
-    }
-}
-
-impl Injector for Traceparent<String> {
-    fn set(&mut self, key: &str, value: String) {
-        if key == "traceparent" {
-            self.0 = value;
-        }
-    }
 }
 
 /// A rate limiter with fixed windows of one second, shared by threads.
@@ -153,63 +115,50 @@ pub(crate) enum CallerSampling {
 /// Decides which traces are recorded from their beginning.
 #[derive(Debug)]
 pub(crate) struct Sampler {
-    /// Share of the traces that are sampled, if neither the caller nor the rate decides.
-    ratio: f64,
-    follows_caller: bool,
-    /// Rate limiter of the traces that are sampled in addition to the ratio, if any.
-    limiter: Option<PerSecond>,
+    policy: TraceSampler,
+    /// Rate limiter of the traces that [`TraceSampler::Limited`] samples in addition to its ratio.
+    limiter: PerSecond,
 }
 
 impl Sampler {
     pub(crate) fn new(policy: TraceSampler) -> Self {
-        match policy {
-            TraceSampler::Limited => Self {
-                ratio: RATIO_BEYOND,
-                follows_caller: true,
-                limiter: Some(PerSecond::default()),
-            },
-            TraceSampler::Ratio {
-                ratio,
-                follows_caller,
-            } => Self {
-                ratio,
-                follows_caller,
-                limiter: None,
-            },
+        Self {
+            policy,
+            limiter: PerSecond::default(),
         }
     }
 
     /// Decides whether to sample a trace.
     pub(crate) fn decide(&self, trace: TraceId, caller: CallerSampling, now: Tick) -> bool {
-        if self.follows_caller {
-            match caller {
-                CallerSampling::Unsampled => return false,
-                CallerSampling::SampledInside => return true,
+        match self.policy {
+            TraceSampler::Limited => match caller {
+                CallerSampling::Unsampled => false,
+                CallerSampling::SampledInside => true,
                 // An external caller must not be able to bypass the rate limit.
-                CallerSampling::SampledOutside if self.limiter.is_none() => return true,
-                CallerSampling::SampledOutside | CallerSampling::Absent => {}
-            }
+                CallerSampling::SampledOutside | CallerSampling::Absent => {
+                    self.limiter.take(now, NEW_PER_SECOND) || is_in_ratio(trace, RATIO_BEYOND)
+                }
+            },
+            TraceSampler::Ratio {
+                ratio,
+                follows_caller,
+            } => match caller {
+                CallerSampling::Unsampled if follows_caller => false,
+                CallerSampling::SampledInside | CallerSampling::SampledOutside
+                    if follows_caller =>
+                {
+                    true
+                }
+                _ => is_in_ratio(trace, ratio),
+            },
         }
-
-        if let Some(limiter) = &self.limiter
-            && limiter.take(now, NEW_PER_SECOND)
-        {
-            return true;
-        }
-        self.is_in_ratio(trace)
     }
+}
 
-    fn is_in_ratio(&self, trace: TraceId) -> bool {
-        let result = SdkSampler::TraceIdRatioBased(self.ratio).should_sample(
-            None,
-            trace,
-            "",
-            &SpanKind::Server,
-            &[],
-            &[],
-        );
-        result.decision == SamplingDecision::RecordAndSample
-    }
+fn is_in_ratio(trace: TraceId, ratio: f64) -> bool {
+    let sampler = SdkSampler::TraceIdRatioBased(ratio);
+    let result = sampler.should_sample(None, trace, "", &SpanKind::Server, &[], &[]);
+    result.decision == SamplingDecision::RecordAndSample
 }
 
 #[cfg(test)]

@@ -56,7 +56,7 @@ pub enum CaFileError {
 }
 
 /// Builds a connector for `http` and `https` URLs, which offers only the HTTP version of
-/// `protocol`.
+/// `protocol`. It presents `identity` to servers that ask for a client certificate.
 ///
 /// # Errors
 ///
@@ -64,21 +64,9 @@ pub enum CaFileError {
 pub fn connector(
     roots: TrustRoots<'_>,
     protocol: UpstreamProtocol,
-) -> Result<Connector, TrustRootsError> {
-    mutual_connector(roots, protocol, None)
-}
-
-/// Like [`connector`], and presents `identity` to servers that ask for a client certificate.
-///
-/// # Errors
-///
-/// Fails if the root certificates cannot be loaded.
-pub fn mutual_connector(
-    roots: TrustRoots<'_>,
-    protocol: UpstreamProtocol,
     identity: Option<ClientIdentity>,
 ) -> Result<Connector, TrustRootsError> {
-    let mut config = tls_config(roots, protocol.into())?;
+    let mut config = tls_config(roots, protocol)?;
     if let Some(ClientIdentity(key)) = identity {
         config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(key));
     }
@@ -107,26 +95,10 @@ impl ClientIdentity {
     }
 }
 
-/// The HTTP version that a TLS client offers.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum AlpnProtocol {
-    Http1,
-    Http2,
-}
-
-impl From<UpstreamProtocol> for AlpnProtocol {
-    fn from(protocol: UpstreamProtocol) -> Self {
-        match protocol {
-            UpstreamProtocol::Http1 => Self::Http1,
-            UpstreamProtocol::H2c => Self::Http2,
-        }
-    }
-}
-
 /// Builds a client configuration that trusts `roots`, and offers only `protocol` in ALPN.
 pub(super) fn tls_config(
     roots: TrustRoots<'_>,
-    protocol: AlpnProtocol,
+    protocol: UpstreamProtocol,
 ) -> Result<ClientConfig, TrustRootsError> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let algorithms = provider.signature_verification_algorithms;
@@ -150,8 +122,8 @@ pub(super) fn tls_config(
     };
 
     let alpn = match protocol {
-        AlpnProtocol::Http1 => "http/1.1",
-        AlpnProtocol::Http2 => "h2",
+        UpstreamProtocol::Http1 => "http/1.1",
+        UpstreamProtocol::H2c => "h2",
     };
     let mut config = builder.with_no_client_auth();
     config.alpn_protocols = vec![alpn.into()];

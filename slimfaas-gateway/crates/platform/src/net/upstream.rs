@@ -16,7 +16,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use super::TcpStream;
-use super::https::{self, AlpnProtocol, TrustRoots};
+use super::https::{self, TrustRoots};
 
 /// Timeout of a TLS handshake. Unlike a TCP handshake, it waits for the server's process.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(4);
@@ -79,13 +79,12 @@ impl UpstreamConnector {
         }
 
         // Boxed to keep the future of plain connections small.
-        let handshake =
-            Box::pin(self.handshake(stream, &url.address, protocol == UpstreamProtocol::H2c));
+        let handshake = Box::pin(self.handshake(stream, &url.address, protocol));
         handshake.await.map_err(UpstreamConnectError::Tls)
     }
 
-    /// Negotiates TLS on an open connection to the server named by `address`. Offers only HTTP/2 in
-    /// ALPN if `is_http2`, and otherwise only HTTP/1.1.
+    /// Negotiates TLS on an open connection to the server named by `address`. Offers only the HTTP
+    /// version of `protocol` in ALPN.
     ///
     /// # Errors
     ///
@@ -94,12 +93,11 @@ impl UpstreamConnector {
         &self,
         stream: TcpStream,
         address: &Address,
-        is_http2: bool,
+        protocol: UpstreamProtocol,
     ) -> Result<UpstreamStream, Box<dyn Error + Send + Sync>> {
-        let (connector_cell, protocol) = if is_http2 {
-            (&self.http2, AlpnProtocol::Http2)
-        } else {
-            (&self.http1, AlpnProtocol::Http1)
+        let connector_cell = match protocol {
+            UpstreamProtocol::Http1 => &self.http1,
+            UpstreamProtocol::H2c => &self.http2,
         };
         let connector = connector_cell
             .get_or_try_init(|| load_connector(self.roots, protocol))
@@ -114,7 +112,7 @@ impl UpstreamConnector {
 
         let (_, session) = stream.get_mut();
         // Only one protocol was offered. A server that ignores ALPN speaks HTTP/1.1.
-        if is_http2 && session.alpn_protocol().is_none() {
+        if protocol == UpstreamProtocol::H2c && session.alpn_protocol().is_none() {
             return Err("the server does not offer HTTP/2 (ALPN)".into());
         }
         session.set_buffer_limit(Some(SEND_BUFFER_BYTES));
@@ -124,7 +122,7 @@ impl UpstreamConnector {
 
 async fn load_connector(
     roots: TrustRoots<'static>,
-    protocol: AlpnProtocol,
+    protocol: UpstreamProtocol,
 ) -> io::Result<TlsConnector> {
     let config = tokio::task::spawn_blocking(move || https::tls_config(roots, protocol))
         .await?

@@ -139,7 +139,9 @@ async fn connect(gateway: &Gateway, origin: &BaseUrl) -> Result<UpstreamStream, 
         return Ok(UpstreamStream::Plain(stream));
     }
 
-    let handshake = gateway.connector.handshake(stream, &origin.address, false);
+    let handshake = gateway
+        .connector
+        .handshake(stream, &origin.address, UpstreamProtocol::Http1);
     handshake.await.map_err(CallbackError::Tls)
 }
 

@@ -140,7 +140,7 @@ impl MetricsClient {
         }
 
         self.tls
-            .handshake(stream, &address, false)
+            .handshake(stream, &address, UpstreamProtocol::Http1)
             .await
             .map_err(|error| MetricsFetchError::Tls(error.to_string()))
     }

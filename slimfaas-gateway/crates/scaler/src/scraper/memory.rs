@@ -9,7 +9,7 @@ use slimfaas_model::spec::{ScaleSpec, ScaleTrigger};
 use slimfaas_platform::clock::Tick;
 use slimfaas_registry::view::Function;
 
-use crate::triggers::eval::{self, EvalError};
+use crate::triggers::eval::{EvalError, Evaluation};
 use crate::triggers::policy::{ScaleHistory, TriggerReading, replicas_by_triggers};
 use crate::triggers::promql::{self, Query, QueryError};
 use crate::triggers::samples::{Labels, MetricValue, Samples, SamplesFull};
@@ -305,8 +305,8 @@ impl TriggerMemory {
             return Err(EvalError::OverBudget.into());
         }
         let query = parse(&function.id, trigger)?;
-        let value = eval::evaluate_within(&query, &source.samples, now, self.look_back, work_left)?;
-        Ok(value)
+        let evaluation = Evaluation::new(&source.samples, now, self.look_back, work_left);
+        Ok(evaluation.result(&query)?)
     }
 
     /// Records the gauges of the function's queue, as if its pods had served them.

@@ -23,7 +23,7 @@ const EXTRAPOLATION_THRESHOLD: f64 = 1.1;
 
 /// Maximum work of all triggers of a function in one round: several usual queries over 10,000
 /// series.
-pub(crate) const WORK_MAX: usize = 64 << 20;
+pub const WORK_MAX: usize = 64 << 20;
 
 /// Work of one step for one series, without its labels and samples.
 const SERIES_WORK: usize = 128;
@@ -67,56 +67,11 @@ pub fn evaluate(
     look_back: Duration,
 ) -> Result<f64, EvalError> {
     let mut work = WORK_MAX;
-    evaluate_within(query, samples, now, look_back, &mut work)
+    Evaluation::new(samples, now, look_back, &mut work).result(query)
 }
 
-/// Evaluates as [`evaluate`] does, and subtracts the work of parsing and evaluating from `work`.
-pub(crate) fn evaluate_within(
-    query: &Query,
-    samples: &Samples,
-    now: Duration,
-    look_back: Duration,
-    work: &mut usize,
-) -> Result<f64, EvalError> {
-    let mut evaluation = Evaluation {
-        samples,
-        now,
-        look_back,
-        work,
-        held_bytes: 0,
-    };
-    evaluation.charge(query.work)?;
-
-    let value = evaluation.number(&query.root)?;
-    if value.is_finite() && value >= 0.0 {
-        Ok(value)
-    } else {
-        Err(EvalError::Unusable(value))
-    }
-}
-
-/// Evaluates a query without reducing its series to one number.
-///
-/// # Errors
-/// Fails if a selector found no series, or the budget is exceeded.
-pub fn evaluate_series(
-    query: &Query,
-    samples: &Samples,
-    now: Duration,
-    look_back: Duration,
-) -> Result<Value, EvalError> {
-    let mut work = WORK_MAX;
-    Evaluation {
-        samples,
-        now,
-        look_back,
-        work: &mut work,
-        held_bytes: 0,
-    }
-    .value(&query.root)
-}
-
-struct Evaluation<'a> {
+/// The evaluation of one query, within a budget.
+pub struct Evaluation<'a> {
     samples: &'a Samples,
     now: Duration,
     look_back: Duration,
@@ -126,7 +81,43 @@ struct Evaluation<'a> {
     held_bytes: usize,
 }
 
-impl Evaluation<'_> {
+impl<'a> Evaluation<'a> {
+    /// Starts an evaluation that subtracts its cost from `work`.
+    pub fn new(
+        samples: &'a Samples,
+        now: Duration,
+        look_back: Duration,
+        work: &'a mut usize,
+    ) -> Self {
+        Self {
+            samples,
+            now,
+            look_back,
+            work,
+            held_bytes: 0,
+        }
+    }
+
+    /// Evaluates as [`evaluate`] does. The work of parsing counts too.
+    pub(crate) fn result(mut self, query: &Query) -> Result<f64, EvalError> {
+        self.charge(query.work)?;
+
+        let value = self.number(&query.root)?;
+        if value.is_finite() && value >= 0.0 {
+            Ok(value)
+        } else {
+            Err(EvalError::Unusable(value))
+        }
+    }
+
+    /// Evaluates a query without reducing its series to one number.
+    ///
+    /// # Errors
+    /// Fails if a selector found no series, or the budget is exceeded.
+    pub fn series(mut self, query: &Query) -> Result<Value, EvalError> {
+        self.value(&query.root)
+    }
+
     fn charge(&mut self, work: usize) -> Result<(), EvalError> {
         *self.work = self.work.saturating_sub(work);
         if *self.work == 0 {
@@ -190,7 +181,12 @@ impl Evaluation<'_> {
                 function,
                 selector,
                 range,
-            } => self.over_time(*function, selector, *range)?,
+            } => {
+                let now = self.now;
+                self.select(selector, *range, |samples| {
+                    over_time(*function, samples, now, *range)
+                })?
+            }
             Expression::Aggregate {
                 aggregation,
                 grouping,
@@ -215,18 +211,6 @@ impl Evaluation<'_> {
     fn latest(&mut self, selector: &Selector) -> Result<Value, EvalError> {
         self.select(selector, self.look_back, |samples| {
             Some(samples.last()?.value)
-        })
-    }
-
-    fn over_time(
-        &mut self,
-        function: RangeFunction,
-        selector: &Selector,
-        range: Duration,
-    ) -> Result<Value, EvalError> {
-        let now = self.now;
-        self.select(selector, range, |samples| {
-            over_time(function, samples, now, range)
         })
     }
 

@@ -139,7 +139,7 @@ fn note_failure(export: &Export, error: HttpError) -> HttpError {
 fn connector(target: &OtlpTarget, protocol: UpstreamProtocol) -> Result<Connector, TargetError> {
     let identity = client_identity(target);
     if let Some(file) = &target.certificate {
-        match https::mutual_connector(TrustRoots::File(file), protocol, identity.clone()) {
+        match https::connector(TrustRoots::File(file), protocol, identity.clone()) {
             Ok(connector) => return Ok(connector),
             Err(error) => tracing::warn!(
                 %error,
@@ -153,7 +153,7 @@ fn connector(target: &OtlpTarget, protocol: UpstreamProtocol) -> Result<Connecto
     } else {
         TrustRoots::None
     };
-    https::mutual_connector(roots, protocol, identity)
+    https::connector(roots, protocol, identity)
         .map_err(|error| TargetError::Certificates(target.url.clone(), error))
 }
 

@@ -21,7 +21,7 @@ use slimfaas_telemetry::tracer::{AttemptResult, Message};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
 use super::backlog::PendingEvent;
-use super::limits::{Events, Publishing};
+use super::limits::Events;
 use super::report::DeliveryRecord;
 use super::spool::Payload;
 use super::subscribers::DeliveryTarget;
@@ -54,7 +54,7 @@ pub(super) struct PublishedEvent {
     pub(super) began: Instant,
     /// The label `event` of its metrics.
     pub(super) label: KeyValue,
-    pub(super) _publishing: Publishing,
+    pub(super) _publishing: OwnedSemaphorePermit,
     /// A permit for each KiB that the event and its deliveries take.
     pub(super) _memory: OwnedSemaphorePermit,
     pub(super) events: Arc<Events>,

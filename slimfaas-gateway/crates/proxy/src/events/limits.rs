@@ -3,7 +3,6 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use http::request;
 use slimfaas_config::{Config, EventLimits};
@@ -105,11 +104,19 @@ impl Events {
         // once.
         let memory_kib = u32::try_from(budget.event_memory / BYTES_PER_KIB).unwrap_or(u32::MAX);
 
+        let events_max = limits.at_once.min(Semaphore::MAX_PERMITS);
+        let event_permits = Arc::new(Semaphore::new(events_max));
+        instruments.observe(Arc::clone(&event_permits)).gauge(
+            "slimfaas_events_in_progress",
+            "Events that are being delivered.",
+            move |permits, series| series.observe(&[], events_max - permits.available_permits()),
+        );
+
         Ok(Self {
             stats: EventStats::register(instruments),
             spool,
             external,
-            event_permits: Arc::new(Semaphore::new(limits.at_once.min(Semaphore::MAX_PERMITS))),
+            event_permits,
             attempt_permits: Semaphore::new(limits.deliveries.min(Semaphore::MAX_PERMITS)),
             parse_permits: Semaphore::new(CONCURRENT_PARSES_MAX),
             memory: Arc::new(Semaphore::new(memory_kib as usize)),
@@ -129,20 +136,11 @@ impl Events {
         self.backlogs.of(function).events
     }
 
-    /// Counts an event against the limit until the guard is dropped.
-    pub(super) fn acquire_permit(&self) -> Result<Publishing, Rejection> {
+    /// Counts an event against the limit, from the end of its body to the end of its last delivery.
+    pub(super) fn acquire_permit(&self) -> Result<OwnedSemaphorePermit, Rejection> {
         let permit = Arc::clone(&self.event_permits).try_acquire_owned();
-        let Ok(permit) = permit else {
-            return Err(Rejection::EventsFull {
-                limit: "events at once",
-            });
-        };
-
-        let stats = Arc::clone(&self.stats);
-        stats.publishing.fetch_add(1, Ordering::Relaxed);
-        Ok(Publishing {
-            stats,
-            _permit: permit,
+        permit.map_err(|_exhausted| Rejection::EventsFull {
+            limit: "events at once",
         })
     }
 
@@ -263,16 +261,4 @@ fn temporary_directory() -> PathBuf {
         tracing::warn!(%error, "failed to remove event bodies of earlier processes");
     }
     dir
-}
-
-/// An event between the end of its body and the end of its last delivery.
-pub(super) struct Publishing {
-    stats: Arc<EventStats>,
-    _permit: OwnedSemaphorePermit,
-}
-
-impl Drop for Publishing {
-    fn drop(&mut self) {
-        self.stats.publishing.fetch_sub(1, Ordering::Relaxed);
-    }
 }

@@ -12,12 +12,12 @@ use slimfaas_model::access::caller::Caller;
 use slimfaas_platform::clock;
 use slimfaas_registry::view::View;
 use slimfaas_telemetry::propagation;
-use tokio::sync::mpsc;
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
 use super::address::{self, EventAddress};
 use super::backlog::PendingEvent;
 use super::delivery::{DeliveryTask, PublishedEvent};
-use super::limits::{Events, Publishing};
+use super::limits::Events;
 use super::prefer::Preferences;
 use super::report::{self, DeliveryRecord, Durability, PublishProgress};
 use super::spool::Payload;
@@ -175,7 +175,7 @@ struct ReceivedEvent {
     address: EventAddress,
     publisher: Caller,
     payload: Payload,
-    publishing: Publishing,
+    publishing: OwnedSemaphorePermit,
 }
 
 /// Identifies the publisher, and reads and validates the event. Its name comes from the head or,

@@ -24,12 +24,11 @@ pub(super) struct EventStats {
     pub(super) delivery_durations: Histogram<f64>,
     pub(super) retries: Counter<u64>,
     pub(super) subscribers_gone: Counter<u64>,
-    pub(super) publishing: AtomicI64,
     pub(super) delivering: AtomicI64,
 }
 
 impl EventStats {
-    /// Creates the instruments, and exports the gauges of events and deliveries in progress.
+    /// Creates the instruments, and exports the gauge of deliveries in progress.
     pub(super) fn register(instruments: &Instruments) -> Arc<Self> {
         let per_workload = instruments.per_workload();
         let stats = Arc::new(Self {
@@ -57,22 +56,14 @@ impl EventStats {
                 "slimfaas_event_subscribers_gone_total",
                 "Broadcast events that a function missed because all its replicas had left.",
             ),
-            publishing: AtomicI64::new(0),
             delivering: AtomicI64::new(0),
         });
 
-        instruments
-            .observe(Arc::clone(&stats))
-            .value(
-                "slimfaas_events_in_progress",
-                "Events that are being delivered.",
-                |stats| stats.publishing.load(Ordering::Relaxed),
-            )
-            .value(
-                "slimfaas_event_deliveries_in_progress",
-                "Deliveries of events that have not ended.",
-                |stats| stats.delivering.load(Ordering::Relaxed),
-            );
+        instruments.observe(Arc::clone(&stats)).value(
+            "slimfaas_event_deliveries_in_progress",
+            "Deliveries of events that have not ended.",
+            |stats| stats.delivering.load(Ordering::Relaxed),
+        );
         stats
     }
 

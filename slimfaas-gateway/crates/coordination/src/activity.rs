@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use slimfaas_model::codec::Codec;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::net::peer::Peer;
 use slimfaas_peer::stats::PeerStats;
@@ -406,7 +407,7 @@ impl ActivityState {
                 functions,
             };
 
-            let request = digest.encode().into();
+            let request = digest.to_message();
             let deadline = clock::now() + DIGEST_TIMEOUT;
             client
                 .call(address, CallKind::Activity, request, deadline)

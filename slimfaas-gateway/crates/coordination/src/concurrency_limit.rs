@@ -663,8 +663,10 @@ impl PermitBroker {
         peer: Arc<str>,
         encoded: Bytes,
     ) -> Result<PermitsReply, ServiceError> {
-        let (sender, request) = match decode(encoded)? {
-            PermitsRequest::Relayed { from, request } => (Arc::<str>::from(from), decode(request)?),
+        let (sender, request) = match PermitsRequest::from_row(encoded)? {
+            PermitsRequest::Relayed { from, request } => {
+                (Arc::<str>::from(from), PermitsRequest::from_row(request)?)
+            }
             direct => (peer, direct),
         };
         self.mesh.note_heard(&sender);
@@ -862,7 +864,7 @@ impl PermitBroker {
 
 impl PeerService for PermitBroker {
     fn serve(&self, from: Arc<str>, request: Bytes) -> ServiceFuture<'_> {
-        Box::pin(async move { Ok(self.handle_request(from, request).await?.to_row().into()) })
+        Box::pin(async move { Ok(self.handle_request(from, request).await?.to_message()) })
     }
 }
 
@@ -888,10 +890,6 @@ fn pod_name(function: &Function, scope: PermitScope) -> Option<String> {
         .iter()
         .find(|endpoint| scope == PermitScope::Endpoint(endpoint.id))?;
     Some(endpoint.pod.to_string())
-}
-
-fn decode(request: Bytes) -> Result<PermitsRequest, ServiceError> {
-    PermitsRequest::from_row(request).map_err(|error| ServiceError(error.to_string()))
 }
 
 /// Formats a set of gateways as requests carry it.

@@ -6,17 +6,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::{BoxFuture, join_all};
-use serde::{Deserialize, Serialize};
+use slimfaas_model::codec::Codec;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::net::peer::{NOWHERE, Peer};
-use slimfaas_model::time::duration::millis;
 use slimfaas_orchestrator::ScaleError;
 use slimfaas_peer::{
-    CallError, CallKind, NotDone, PeerClient, PeerNetwork, PeerService, ServiceError, ServiceFuture,
+    CallError, CallKind, NotDone, PeerClient, PeerNetwork, PeerService, ServiceFuture,
 };
 use slimfaas_platform::clock;
 use slimfaas_registry::Registry;
-use slimfaas_registry::cordon::{BusyPods, Cordon, CordonChange, PodCalls};
+use slimfaas_registry::cordon::{BusyPods, CordonChange, PodCalls};
 use slimfaas_scaler::CordonPeers;
 use tokio::sync::watch;
 
@@ -26,72 +25,8 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for a peer that is not ready. It may be gone, and calls that are held wait for it.
 const UNREADY_PEER_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// The payload of [`CallKind::Cordon`], as JSON.
-#[derive(Serialize, Deserialize)]
-struct CordonMessage {
-    namespace: String,
-    name: String,
-    action: CordonAction,
-}
-
-/// The wire format of a [`CordonChange`].
-#[derive(Serialize, Deserialize)]
-enum CordonAction {
-    Keep,
-    Set {
-        pods: Vec<String>,
-        removals: usize,
-        replicas: u32,
-        lease_ms: u32,
-    },
-    Renew,
-    Clear,
-}
-
-/// One element of the reply.
-#[derive(Serialize, Deserialize)]
-struct BusyPod {
-    name: String,
-    in_flight: u32,
-    awaits_report: bool,
-}
-
-impl From<&CordonChange> for CordonAction {
-    fn from(change: &CordonChange) -> Self {
-        match change {
-            CordonChange::Keep => Self::Keep,
-            CordonChange::Set(cordon) => Self::Set {
-                pods: cordon.pods.iter().map(ToString::to_string).collect(),
-                removals: cordon.removals,
-                replicas: cordon.replicas,
-                lease_ms: u32::try_from(millis(cordon.lease)).unwrap_or(u32::MAX),
-            },
-            CordonChange::Renew => Self::Renew,
-            CordonChange::Clear => Self::Clear,
-        }
-    }
-}
-
-impl From<CordonAction> for CordonChange {
-    fn from(action: CordonAction) -> Self {
-        match action {
-            CordonAction::Keep => Self::Keep,
-            CordonAction::Set {
-                pods,
-                removals,
-                replicas,
-                lease_ms,
-            } => Self::Set(Cordon {
-                pods: pods.into_iter().map(Arc::from).collect(),
-                removals,
-                replicas,
-                lease: Duration::from_millis(lease_ms.into()),
-            }),
-            CordonAction::Renew => Self::Renew,
-            CordonAction::Clear => Self::Clear,
-        }
-    }
-}
+/// One element of the reply: the name of a pod, and its calls.
+type BusyPod = (Arc<str>, PodCalls);
 
 /// Sends cordons to the peers.
 pub(crate) struct PeerCordons {
@@ -114,12 +49,7 @@ impl PeerCordons {
     }
 
     async fn send(&self, id: &FunctionId, change: &CordonChange) -> Result<BusyPods, ScaleError> {
-        let message = CordonMessage {
-            namespace: id.namespace.to_string(),
-            name: id.name.to_string(),
-            action: change.into(),
-        };
-        let payload = Bytes::from(serde_json::to_vec(&message).expect("the message has no map"));
+        let payload = (id.clone(), change.clone()).to_message();
 
         // A peer that is not ready may be shutting down, and still has calls.
         let mut peers = self.membership.borrow().to_vec();
@@ -138,12 +68,8 @@ impl PeerCordons {
 
         let mut busy = BusyPods::default();
         for (peer, reply) in peers.iter().zip(replies) {
-            for pod in read_reply(peer, reply)? {
-                let calls = PodCalls {
-                    in_flight: pod.in_flight,
-                    awaits_report: pod.awaits_report,
-                };
-                busy.add(&pod.name.into(), calls);
+            for (pod, calls) in read_reply(peer, reply)? {
+                busy.add(&pod, calls);
             }
         }
         Ok(busy)
@@ -163,7 +89,7 @@ impl CordonPeers for PeerCordons {
 fn read_reply(peer: &Peer, reply: Result<Bytes, CallError>) -> Result<Vec<BusyPod>, ScaleError> {
     let unreachable = || ScaleError::PeerUnreachable(Arc::clone(&peer.name));
     match reply {
-        Ok(body) => serde_json::from_slice(&body).map_err(|_malformed| unreachable()),
+        Ok(body) => Vec::from_row(body).map_err(|_malformed| unreachable()),
         // A stopped gateway must not block scale-downs.
         Err(CallError::NotDone(NotDone::NotRunning)) => Ok(Vec::new()),
         Err(_) if !peer.ready => Ok(Vec::new()),
@@ -177,21 +103,14 @@ struct CordonService(Arc<Registry>);
 impl PeerService for CordonService {
     fn serve(&self, _from: Arc<str>, request: Bytes) -> ServiceFuture<'_> {
         Box::pin(async move {
-            let message: CordonMessage = serde_json::from_slice(&request)
-                .map_err(|error| ServiceError(error.to_string()))?;
-            let id = FunctionId::new(&message.namespace, &message.name);
-            let busy = self.0.change_cordon(&id, &message.action.into());
+            let (id, change) = <(FunctionId, CordonChange)>::from_row(request)?;
+            let busy = self.0.change_cordon(&id, &change);
 
             let reply: Vec<BusyPod> = busy
                 .iter()
-                .map(|(name, calls)| BusyPod {
-                    name: name.to_string(),
-                    in_flight: calls.in_flight,
-                    awaits_report: calls.awaits_report,
-                })
+                .map(|(pod, calls)| (Arc::clone(pod), calls))
                 .collect();
-            let body = serde_json::to_vec(&reply).expect("the reply has no map");
-            Ok(body.into())
+            Ok(reply.to_message())
         })
     }
 }

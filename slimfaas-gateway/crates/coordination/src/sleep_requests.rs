@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
-use serde::{Deserialize, Serialize};
+use slimfaas_model::codec::{Codec, tagged};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::net::peer::Peer;
-use slimfaas_peer::{CallKind, PeerClient, PeerNetwork, PeerService, ServiceError, ServiceFuture};
+use slimfaas_peer::{CallKind, PeerClient, PeerNetwork, PeerService, ServiceFuture};
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_registry::Registry;
 use slimfaas_scaler::WakeHandle;
@@ -21,21 +21,15 @@ use tokio::sync::watch;
 /// Timeout of the call to a peer, which normally takes a millisecond.
 const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A change to the sleep request of a function and its group.
-#[derive(Clone, Copy, Serialize, Deserialize)]
-pub enum SleepAction {
-    /// Puts them to sleep without waiting for the idle timeout.
-    Request,
-    /// Cancels an earlier request.
-    Withdraw,
-}
-
-/// The payload of [`CallKind::Sleep`], as JSON.
-#[derive(Serialize, Deserialize)]
-struct SleepMessage {
-    namespace: String,
-    name: String,
-    action: SleepAction,
+tagged! {
+    /// A change to the sleep request of a function and its group.
+    #[derive(Clone, Copy)]
+    pub enum SleepAction {
+        /// Puts them to sleep without waiting for the idle timeout.
+        Request = 0,
+        /// Cancels an earlier request.
+        Withdraw = 1,
+    }
 }
 
 /// Changes the sleep requests on this gateway and its peers.
@@ -66,12 +60,7 @@ impl SleepRequests {
             return Vec::new();
         };
 
-        let message = SleepMessage {
-            namespace: id.namespace.to_string(),
-            name: id.name.to_string(),
-            action,
-        };
-        let payload = Bytes::from(serde_json::to_vec(&message).expect("the message has no map"));
+        let payload = (id.clone(), action).to_message();
         let peers = Arc::clone(&membership.borrow());
         let deadline = clock::now() + PEER_TIMEOUT;
         let calls = peers
@@ -120,10 +109,8 @@ impl SleepService {
 impl PeerService for SleepService {
     fn serve(&self, _from: Arc<str>, request: Bytes) -> ServiceFuture<'_> {
         Box::pin(async move {
-            let message: SleepMessage = serde_json::from_slice(&request)
-                .map_err(|error| ServiceError(error.to_string()))?;
-            let id = FunctionId::new(&message.namespace, &message.name);
-            self.apply(&id, message.action);
+            let (id, action) = <(FunctionId, SleepAction)>::from_row(request)?;
+            self.apply(&id, action);
             Ok(Bytes::new())
         })
     }
@@ -165,13 +152,13 @@ mod tests {
         let requests = SleepRequests::new(Arc::clone(&registry), WakeHandle::default());
 
         for (name, action, expected) in [
-            ("web", "Request", [false, true, true, false]),
-            ("alone", "Request", [true, true, true, false]),
-            ("db", "Withdraw", [true, false, false, false]),
-            ("absent", "Request", [true, false, false, false]),
+            ("web", SleepAction::Request, [false, true, true, false]),
+            ("alone", SleepAction::Request, [true, true, true, false]),
+            ("db", SleepAction::Withdraw, [true, false, false, false]),
+            ("absent", SleepAction::Request, [true, false, false, false]),
         ] {
-            let message = format!(r#"{{"namespace":"a","name":"{name}","action":"{action}"}}"#);
-            let reply = requests.local.serve("peer".into(), message.into()).await;
+            let message = (FunctionId::new("a", name), action).to_message();
+            let reply = requests.local.serve("peer".into(), message).await;
 
             assert_eq!(reply, Ok(Bytes::new()));
             for (function, is_requested) in registry.view().functions().iter().zip(expected) {

@@ -1,15 +1,15 @@
 //! Tells the peers which workloads wait at this gateway, since the connections that form a cycle
 //! may be held by different gateways. A wait is renewed while it lasts, so nothing is retried.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
-use serde::{Deserialize, Serialize};
-use slimfaas_model::function::FunctionId;
+use slimfaas_model::codec::Codec;
 use slimfaas_model::net::peer::Peer;
-use slimfaas_peer::{CallKind, PeerClient, PeerNetwork, PeerService, ServiceError, ServiceFuture};
+use slimfaas_peer::{CallKind, PeerClient, PeerNetwork, PeerService, ServiceFuture};
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_platform::drain;
 use slimfaas_registry::Registry;
@@ -18,37 +18,6 @@ use tokio::sync::watch;
 
 /// Minimum interval between two messages.
 const SEND_INTERVAL: Duration = Duration::from_millis(100);
-
-/// An item of the payload of [`CallKind::Waits`], which is a JSON array. Functions are given by
-/// namespace and name.
-#[derive(Serialize, Deserialize)]
-struct WaitMessage {
-    caller: [String; 2],
-    target: [String; 2],
-    blocks_start: bool,
-}
-
-impl From<WorkloadWait> for WaitMessage {
-    fn from(wait: WorkloadWait) -> Self {
-        let names = |id: FunctionId| [id.namespace.to_string(), id.name.to_string()];
-        Self {
-            caller: names(wait.caller),
-            target: names(wait.target),
-            blocks_start: wait.blocks_start,
-        }
-    }
-}
-
-impl From<WaitMessage> for WorkloadWait {
-    fn from(message: WaitMessage) -> Self {
-        let id = |[namespace, name]: [String; 2]| FunctionId::new(&namespace, &name);
-        Self {
-            caller: id(message.caller),
-            target: id(message.target),
-            blocks_start: message.blocks_start,
-        }
-    }
-}
 
 pub(crate) struct WaitSender {
     registry: Arc<Registry>,
@@ -82,9 +51,7 @@ impl WaitSender {
     }
 
     async fn send_next(&self) {
-        let waits = self.registry.unsent_waits.take().await;
-        let messages: Vec<_> = waits.into_iter().map(WaitMessage::from).collect();
-        let payload = Bytes::from(serde_json::to_vec(&messages).expect("a message has no map"));
+        let payload = self.registry.unsent_waits.take().await.to_message();
 
         let peers = Arc::clone(&self.membership.borrow());
         let deadline = clock::now() + RENEWAL_INTERVAL;
@@ -107,12 +74,9 @@ struct WaitService(Arc<Registry>);
 impl PeerService for WaitService {
     fn serve(&self, _from: Arc<str>, request: Bytes) -> ServiceFuture<'_> {
         Box::pin(async move {
-            let messages: Vec<WaitMessage> = serde_json::from_slice(&request)
-                .map_err(|error| ServiceError(error.to_string()))?;
-
             let now = Tick::of(clock::now());
-            for message in messages {
-                self.0.record_wait(&message.into(), now);
+            for wait in BTreeSet::<WorkloadWait>::from_row(request)? {
+                self.0.record_wait(&wait, now);
             }
             Ok(Bytes::new())
         })

@@ -4,11 +4,11 @@
 //! `record!` and `tagged!` declare a type together with its encoding: fields are written in
 //! declaration order. Decoded [`Bytes`] share the memory of the buffer.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
-
-use crate::function::FunctionId;
 
 /// The input is corrupt or was written by an incompatible version. The text describes the defect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -30,12 +30,17 @@ pub trait Codec: Sized {
     /// Fails if the input is truncated or malformed.
     fn read(reader: &mut Reader) -> Result<Self>;
 
-    /// Encodes the value as a table row or a message.
+    /// Encodes the value as a table row.
     fn to_row(&self) -> Vec<u8> {
         // Enough for a queued request without failed attempts, so that the buffer need not grow.
         let mut writer = Writer::with_capacity(128);
         self.write(&mut writer);
         writer.0
+    }
+
+    /// Encodes the value as a message to a peer.
+    fn to_message(&self) -> Bytes {
+        self.to_row().into()
     }
 
     /// Decodes a table row or a message.
@@ -264,9 +269,11 @@ macro_rules! primitives {
 }
 
 primitives! {
+    u8: |writer, value| writer.byte(*value), Reader::byte;
     u16: |writer, value| writer.number(u64::from(*value)), Reader::narrow;
     u32: |writer, value| writer.number(u64::from(*value)), Reader::narrow;
     u64: |writer, value| writer.number(*value), Reader::number;
+    usize: |writer, value| writer.number(*value as u64), Reader::narrow;
     bool: |writer, value| writer.flag(*value), Reader::flag;
     Bytes: |writer, value| writer.bytes(value), Reader::bytes;
     String: |writer, value| writer.text(value), Reader::text;
@@ -312,6 +319,16 @@ impl<T: Codec> Codec for Vec<T> {
     }
 }
 
+impl<T: Codec + Ord> Codec for BTreeSet<T> {
+    fn write(&self, writer: &mut Writer) {
+        writer.list(self.iter(), |writer, item| item.write(writer));
+    }
+
+    fn read(reader: &mut Reader) -> Result<Self> {
+        reader.list(T::read).map(Self::from_iter)
+    }
+}
+
 impl<A: Codec, B: Codec> Codec for (A, B) {
     fn write(&self, writer: &mut Writer) {
         self.0.write(writer);
@@ -323,16 +340,25 @@ impl<A: Codec, B: Codec> Codec for (A, B) {
     }
 }
 
-impl Codec for FunctionId {
+impl Codec for Arc<str> {
     fn write(&self, writer: &mut Writer) {
-        writer.text(&self.namespace);
-        writer.text(&self.name);
+        writer.text(self);
     }
 
     fn read(reader: &mut Reader) -> Result<Self> {
-        let namespace = Arc::from(utf8(&reader.bytes()?)?);
-        let name = Arc::from(utf8(&reader.bytes()?)?);
-        Ok(Self { namespace, name })
+        utf8(&reader.bytes()?).map(Self::from)
+    }
+}
+
+/// Milliseconds, capped at 49 days so that adding a decoded value to an instant cannot overflow.
+impl Codec for Duration {
+    fn write(&self, writer: &mut Writer) {
+        let millis = u32::try_from(self.as_millis()).unwrap_or(u32::MAX);
+        millis.write(writer);
+    }
+
+    fn read(reader: &mut Reader) -> Result<Self> {
+        Ok(Self::from_millis(u32::read(reader)?.into()))
     }
 }
 
@@ -595,6 +621,12 @@ impl Reader {
         } else {
             Ok(None)
         }
+    }
+
+    /// Reads all remaining bytes without copying them.
+    pub fn remainder(&mut self) -> Bytes {
+        self.at += self.rest.len();
+        std::mem::take(&mut self.rest)
     }
 
     fn take(&mut self, length: usize) -> Result<Bytes> {

@@ -3,6 +3,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::codec::{self, Codec, Reader, Writer, tagged};
+
 /// Maximum length of the request and of the caller in a [`UseExample`].
 pub const TEXT_BYTES_MAX: usize = 100;
 /// Maximum length of a path segment that is shown. A longer one may be a token, as in a webhook's URL.
@@ -10,13 +12,15 @@ const SEGMENT_BYTES_MAX: usize = 16;
 /// Replaces a longer segment.
 const OMITTED: &str = "...";
 
-/// The state of a request or a connection.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum UseState {
-    /// It counts until the inactivity timeout has passed.
-    Ended,
-    /// It keeps that timeout from running.
-    Open,
+tagged! {
+    /// The state of a request or a connection.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+    pub enum UseState {
+        /// It counts until the inactivity timeout has passed.
+        Ended = 0,
+        /// It keeps that timeout from running.
+        Open = 1,
+    }
 }
 
 /// One request or connection that counts as use.
@@ -66,6 +70,19 @@ impl UseExample {
             .take_while(|segment| segment.chars().all(is_plain))
             .collect();
         (!segments.is_empty()).then(|| format!("/{}", segments.join("/")))
+    }
+}
+
+impl Codec for UseExample {
+    fn write(&self, writer: &mut Writer) {
+        (self.state, self.at).write(writer);
+        writer.text(&self.request);
+        writer.text(&self.caller);
+    }
+
+    fn read(reader: &mut Reader) -> codec::Result<Self> {
+        let (state, at) = <(UseState, u64)>::read(reader)?;
+        Ok(Self::new(state, at, &reader.text()?, &reader.text()?))
     }
 }
 

@@ -5,15 +5,18 @@ use std::sync::Arc;
 
 use serde::Serialize;
 
+use crate::codec::record;
 use crate::scaling::operator::OperatorRow;
 
-/// The namespace and name of a function, job or workload. Cheap to clone.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct FunctionId {
-    /// Kubernetes namespace.
-    pub namespace: Arc<str>,
-    /// Name within the namespace.
-    pub name: Arc<str>,
+record! {
+    /// The namespace and name of a function, job or workload. Cheap to clone.
+    #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+    pub struct FunctionId {
+        /// Kubernetes namespace.
+        pub namespace: Arc<str>,
+        /// Name within the namespace.
+        pub name: Arc<str>,
+    }
 }
 
 impl FunctionId {

@@ -3,6 +3,8 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use crate::codec::record;
+
 /// Upper bounds of the duration buckets, in microseconds: 0.5 ms × 2ⁿ up to 131 s, which covers the
 /// gateway's own latency and timeouts.
 pub const BUCKETS_MICROS: [u64; 19] = {
@@ -66,13 +68,15 @@ impl StatusCounts {
     }
 }
 
-/// Cumulative load of a function since a gateway started.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Work {
-    /// Completed calls.
-    pub ended: u64,
-    /// Milliseconds that calls held slots, those in flight included.
-    pub busy_millis: u64,
+record! {
+    /// Cumulative load of a function since a gateway started.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    pub struct Work {
+        /// Completed calls.
+        pub ended: u64,
+        /// Milliseconds that calls held slots, those in flight included.
+        pub busy_millis: u64,
+    }
 }
 
 impl Work {

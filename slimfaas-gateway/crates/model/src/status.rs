@@ -6,6 +6,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use strum::{Display, IntoStaticStr};
 
+use crate::codec::{self, Codec, Reader, Writer};
 use crate::example::printable;
 
 /// The state of a function, as the dashboard and the CLI show it.
@@ -98,5 +99,16 @@ impl WakingRequest {
     /// Returns the description, such as `GET /health (curl/8.5.0) from ingress/envoy`.
     pub fn text(&self) -> &str {
         &self.text
+    }
+}
+
+impl Codec for WakingRequest {
+    fn write(&self, writer: &mut Writer) {
+        writer.number(self.at);
+        writer.text(&self.text);
+    }
+
+    fn read(reader: &mut Reader) -> codec::Result<Self> {
+        Ok(Self::new(reader.number()?, &reader.text()?))
     }
 }

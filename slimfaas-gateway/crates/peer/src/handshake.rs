@@ -41,8 +41,8 @@ pub(crate) struct Versions {
 
 /// The versions of this release.
 pub(crate) const VERSIONS: Versions = Versions {
-    newest: 3,
-    oldest: 3,
+    newest: 4,
+    oldest: 4,
 };
 
 impl Versions {

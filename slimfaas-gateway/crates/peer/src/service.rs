@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use slimfaas_model::codec::DecodeError;
 
 /// The subject of a call. Its number is part of the wire format and is never reused.
 #[derive(
@@ -139,6 +140,12 @@ pub trait PeerService: Send + Sync + 'static {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct ServiceError(pub String);
+
+impl From<DecodeError> for ServiceError {
+    fn from(error: DecodeError) -> Self {
+        Self(format!("the call {error}"))
+    }
+}
 
 pub(crate) const ERROR_BYTES_MAX: usize = 512;
 

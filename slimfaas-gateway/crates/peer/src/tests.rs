@@ -152,7 +152,7 @@ async fn version_mismatch_is_reported_on_both_ends() {
     let old = gateway(FIRST);
     let new = gateway(VERSIONS);
 
-    for (from, to, ours, theirs) in [(&old, &new, 1, 3), (&new, &old, 3, 1)] {
+    for (from, to, ours, theirs) in [(&old, &new, 1, 4), (&new, &old, 4, 1)] {
         let refused = from.call(to.address, CallKind::Raft).await;
 
         let why = format!(

@@ -6,6 +6,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
+use slimfaas_model::codec::{self, Codec, Reader, Writer};
 use slimfaas_model::time::duration::millis;
 pub use tokio::time::Instant;
 
@@ -51,6 +52,16 @@ pub fn unix_millis() -> u64 {
 /// before this process started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Tick(pub u64);
+
+impl Codec for Tick {
+    fn write(&self, writer: &mut Writer) {
+        writer.number(self.0);
+    }
+
+    fn read(reader: &mut Reader) -> codec::Result<Self> {
+        reader.number().map(Self)
+    }
+}
 
 /// The instant of tick zero. It may be before the boot, which an `Instant` can represent on Unix.
 static ORIGIN: OnceLock<Instant> = OnceLock::new();

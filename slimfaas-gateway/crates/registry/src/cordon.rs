@@ -8,20 +8,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use slimfaas_model::codec::{record, tagged};
+
 use crate::pod::{Pod, PodState};
 
-/// The pods of one function that get no new requests. If these are all its ready pods, its requests
-/// wait.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Cordon {
-    /// Names of the pods.
-    pub pods: BTreeSet<Arc<str>>,
-    /// Number of these pods whose termination ends the cordon.
-    pub removals: usize,
-    /// Replica count after the scale-down.
-    pub replicas: u32,
-    /// Time after which the cordon ends, unless it is set again.
-    pub lease: Duration,
+record! {
+    /// The pods of one function that get no new requests. If these are all its ready pods, its
+    /// requests wait.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Cordon {
+        /// Names of the pods.
+        pub pods: BTreeSet<Arc<str>>,
+        /// Number of these pods whose termination ends the cordon.
+        pub removals: usize,
+        /// Replica count after the scale-down.
+        pub replicas: u32,
+        /// Time after which the cordon ends, unless it is set again.
+        pub lease: Duration,
+    }
 }
 
 impl Cordon {
@@ -58,26 +62,30 @@ fn is_active(pod: &Pod) -> bool {
     pod.state != PodState::Terminating
 }
 
-/// The leader's request concerning the cordon of a function.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum CordonChange {
-    /// The leader only asks for the calls on each pod.
-    Keep,
-    /// This cordon replaces the present one.
-    Set(Cordon),
-    /// The lease of the present cordon begins again, if there still is one.
-    Renew,
-    /// All pods serve again.
-    Clear,
+tagged! {
+    /// The leader's request concerning the cordon of a function.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub enum CordonChange {
+        /// The leader only asks for the calls on each pod.
+        Keep = 0,
+        /// This cordon replaces the present one.
+        Set(Cordon) = 1,
+        /// The lease of the present cordon begins again, if there still is one.
+        Renew = 2,
+        /// All pods serve again.
+        Clear = 3,
+    }
 }
 
-/// The unfinished calls on one pod.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct PodCalls {
-    /// Requests that hold a slot.
-    pub in_flight: u32,
-    /// The pod has answered a queued call with 202, and its completion report is outstanding.
-    pub awaits_report: bool,
+record! {
+    /// The unfinished calls on one pod.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    pub struct PodCalls {
+        /// Requests that hold a slot.
+        pub in_flight: u32,
+        /// The pod has answered a queued call with 202, and its completion report is outstanding.
+        pub awaits_report: bool,
+    }
 }
 
 /// The pods of one function that have unfinished calls.

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use slimfaas_model::codec::record;
 use slimfaas_model::function::FunctionId;
 use slimfaas_platform::clock::Tick;
 use tokio::sync::Notify;
@@ -23,15 +24,17 @@ const TARGETS_MAX: usize = 32;
 /// Maximum number of waits in one message to the peers. Others follow when they are renewed.
 const UNSENT_MAX: usize = 256;
 
-/// A held connection or request of one function to another.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct WorkloadWait {
-    /// The function whose pod waits.
-    pub caller: FunctionId,
-    /// The called function.
-    pub target: FunctionId,
-    /// The calling pod is not ready yet, so its start may depend on the answer.
-    pub blocks_start: bool,
+record! {
+    /// A held connection or request of one function to another.
+    #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+    pub struct WorkloadWait {
+        /// The function whose pod waits.
+        pub caller: FunctionId,
+        /// The called function.
+        pub target: FunctionId,
+        /// The calling pod is not ready yet, so its start may depend on the answer.
+        pub blocks_start: bool,
+    }
 }
 
 /// The targets of the waits of one function, each with the time of its last renewal.

@@ -5,6 +5,7 @@ use std::time::Duration;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::net::client::ClientId;
 use slimfaas_platform::metrics::{Instruments, KeyValue, Reader, Series, function_labels};
+use strum::VariantArray;
 
 use crate::bodies::Bodies;
 use crate::raft::Store;
@@ -123,7 +124,7 @@ fn observe_lags(store: &Store, series: &Series<'_>) {
 
 fn observe_problems(store: &Store, series: &Series<'_>) {
     let status = store.status();
-    for kind in ProblemKind::ALL {
+    for &kind in ProblemKind::VARIANTS {
         series.observe(&[KeyValue::new("kind", kind.as_str())], status.has(kind));
     }
 }

@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use slimfaas_model::codec::{fixed, record, tagged};
+use strum::{IntoStaticStr, VariantArray};
 
 use crate::state::queue::command::QueueQuota;
 use crate::state::tables::TableError;
@@ -14,7 +15,7 @@ pub(crate) const UNSET: u64 = 0;
 
 tagged! {
     /// Kind of a [`StoreProblem`].
-    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr)]
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, IntoStaticStr, VariantArray)]
     #[strum(serialize_all = "snake_case")]
     pub enum ProblemKind {
         /// The files are being opened, or changed by an administrator.
@@ -51,24 +52,6 @@ tagged! {
 }
 
 impl ProblemKind {
-    /// All kinds, in the order of their tags.
-    pub const ALL: [Self; 14] = [
-        Self::Opening,
-        Self::DiskFull,
-        Self::DiskStalled,
-        Self::Failed,
-        Self::Corrupt,
-        Self::OtherVersion,
-        Self::LogConflict,
-        Self::SplitBrain,
-        Self::Replaced,
-        Self::NoLeader,
-        Self::Diverged,
-        Self::CatchingUp,
-        Self::AwaitingPeers,
-        Self::UnderReplicated,
-    ];
-
     /// Returns the name in metrics and in the status.
     pub fn as_str(self) -> &'static str {
         self.into()

@@ -1,274 +1,75 @@
 //! The activity digest that gateways send each other. Pure.
 //!
-//! ```text
-//! digest   = version:u8=4 run:u64 sequence now scope:u8 count function…
-//! function = namespace:text name:text called in_flight waiting ended busy waking example browser
-//!            (an empty namespace: the previous one)
-//! waking   = description:text unix_millis   (an empty text, without a time: none)
-//! example  = state:u8 unix_millis request:text caller:text   (the state 0 alone: none)
-//! text     = length:u8 bytes
-//! other numbers: LEB128
-//! ```
-//!
 //! Times are ticks of the sender's clock, and `now` is its current tick: the receiver learns ages,
 //! and clocks are never compared.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
-use slimfaas_model::codec::{DecodeError, Reader, Writer};
-use slimfaas_model::example::{UseExample, UseState};
+use slimfaas_model::codec::{Codec, DecodeError, fixed, record, tagged};
+use slimfaas_model::example::UseExample;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::stats::Work;
 use slimfaas_model::status::WakingRequest;
 use slimfaas_platform::clock::Tick;
 
-const VERSION: u8 = 4;
-
-/// Typical sizes in bytes, for the capacity of a buffer.
-const HEADER_BYTES: usize = 32;
-const FUNCTION_BYTES: usize = 40;
-
 /// Maximum number of functions in one digest; keeps it below the size limit of a call.
 pub(crate) const FUNCTIONS_MAX: usize = 1000;
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Digest {
-    /// Identifies the process: it changes with each restart.
-    pub run: u64,
-    pub sequence: u64,
-    pub now: Tick,
-    pub scope: Scope,
-    pub functions: Vec<FunctionActivity>,
+record! {
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub(crate) struct Digest {
+        /// Identifies the process: it changes with each restart.
+        pub run: u64 as fixed,
+        pub sequence: u64,
+        pub now: Tick,
+        pub scope: Scope,
+        pub functions: Vec<FunctionActivity>,
+    }
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Scope {
-    /// Functions that are not listed have not changed.
-    Changes,
-    /// Part of a full report. Functions that are in none of its parts, from the first to the last,
-    /// no longer exist.
-    FullReport { first: bool, last: bool },
+tagged! {
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub(crate) enum Scope {
+        /// Functions that are not listed have not changed.
+        Changes = 0,
+        /// Part of a full report. Functions that are in none of its parts, from the first to the
+        /// last, no longer exist.
+        FullReport { first: bool, last: bool } = 1,
+    }
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct FunctionActivity {
-    pub id: FunctionId,
-    pub called: Tick,
-    pub in_flight: u32,
-    pub waiting: u32,
-    /// Total work since the sender's process started, if the function scales by demand.
-    pub work: Work,
-    /// The request that has just woken the function, for the history.
-    pub waking_request: Option<WakingRequest>,
-    /// The call that `slimfaas why` names.
-    pub example: Option<UseExample>,
-    /// Time at which a browser last waited for a page, in Unix milliseconds.
-    pub browser_waited_at: u64,
+record! {
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub(crate) struct FunctionActivity {
+        pub id: FunctionId,
+        pub called: Tick,
+        pub in_flight: u32,
+        pub waiting: u32,
+        /// Total work since the sender's process started, if the function scales by demand.
+        pub work: Work,
+        /// The request that has just woken the function, for the history.
+        pub waking_request: Option<WakingRequest>,
+        /// The call that `slimfaas why` names.
+        pub example: Option<UseExample>,
+        /// Time at which a browser last waited for a page, in Unix milliseconds.
+        pub browser_waited_at: u64,
+    }
 }
 
 impl Digest {
-    /// Leaves out names of more than 255 bytes, which Kubernetes does not allow.
-    pub(crate) fn encode(&self) -> Vec<u8> {
-        let functions: Vec<_> = self
-            .functions
-            .iter()
-            .filter(|function| fits(&function.id.namespace) && fits(&function.id.name))
-            .collect();
-
-        let mut out = Writer::with_capacity(HEADER_BYTES + FUNCTION_BYTES * functions.len());
-        out.byte(VERSION);
-        out.fixed(self.run);
-        out.number(self.sequence);
-        out.number(self.now.0);
-        out.byte(self.scope.to_bits());
-
-        out.number(functions.len() as u64);
-        let mut previous = None;
-        for function in functions {
-            function.encode(&mut out, previous);
-            previous = Some(function);
-        }
-        out.0
-    }
-
-    /// Decodes a digest of this format version.
+    /// Decodes a digest of at most [`FUNCTIONS_MAX`] functions.
     pub(crate) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
-        let mut reader = Reader::new(bytes);
-        if reader.byte()? != VERSION {
-            return Err(DecodeError(
-                "has an unknown version; update the older gateway",
-            ));
-        }
-
-        let run = reader.fixed()?;
-        let sequence = reader.number()?;
-        let now = Tick(reader.number()?);
-        let scope = Scope::from_bits(reader.byte()?)?;
-
-        let function_count: usize = reader.narrow()?;
-        if function_count > FUNCTIONS_MAX {
+        let digest = Self::from_row(bytes)?;
+        if digest.functions.len() > FUNCTIONS_MAX {
             return Err(DecodeError("has more than 1000 functions"));
         }
-        let mut functions: Vec<FunctionActivity> = Vec::with_capacity(function_count);
-        for _ in 0..function_count {
-            let function = FunctionActivity::decode(&mut reader, functions.last())?;
-            functions.push(function);
-        }
-
-        reader.end()?;
-        Ok(Self {
-            run,
-            sequence,
-            now,
-            scope,
-            functions,
-        })
+        Ok(digest)
     }
-}
-
-impl Scope {
-    const FULL_REPORT: u8 = 0b001;
-    const FIRST: u8 = 0b010;
-    const LAST: u8 = 0b100;
-
-    fn to_bits(self) -> u8 {
-        let Self::FullReport { first, last } = self else {
-            return 0;
-        };
-        let first_bit = if first { Self::FIRST } else { 0 };
-        let last_bit = if last { Self::LAST } else { 0 };
-        Self::FULL_REPORT | first_bit | last_bit
-    }
-
-    fn from_bits(bits: u8) -> Result<Self, DecodeError> {
-        if bits == 0 {
-            return Ok(Self::Changes);
-        }
-        if bits & !(Self::FIRST | Self::LAST) != Self::FULL_REPORT {
-            return Err(DecodeError("has an unknown scope"));
-        }
-
-        Ok(Self::FullReport {
-            first: bits & Self::FIRST != 0,
-            last: bits & Self::LAST != 0,
-        })
-    }
-}
-
-impl FunctionActivity {
-    fn encode(&self, out: &mut Writer, previous: Option<&Self>) {
-        let namespace = match previous {
-            Some(previous) if previous.id.namespace == self.id.namespace => "",
-            _ => &self.id.namespace,
-        };
-        write_text(out, namespace);
-        write_text(out, &self.id.name);
-
-        out.number(self.called.0);
-        out.number(self.in_flight.into());
-        out.number(self.waiting.into());
-        out.number(self.work.ended);
-        out.number(self.work.busy_millis);
-
-        match &self.waking_request {
-            Some(request) if fits(request.text()) => {
-                write_text(out, request.text());
-                out.number(request.at);
-            }
-            _ => write_text(out, ""),
-        }
-        write_example(out, self.example.as_ref());
-        out.number(self.browser_waited_at);
-    }
-
-    /// Decodes one function. An empty namespace on the wire repeats that of the `previous` one.
-    fn decode(reader: &mut Reader, previous: Option<&Self>) -> Result<Self, DecodeError> {
-        let previous_namespace = previous.map(|previous| &previous.id.namespace);
-        let namespace = read_text(reader)?.or_else(|| previous_namespace.cloned());
-        let name = read_text(reader)?;
-        let (Some(namespace), Some(name)) = (namespace, name) else {
-            return Err(DecodeError("has an empty name"));
-        };
-
-        let called = Tick(reader.number()?);
-        let in_flight: u32 = reader.narrow()?;
-        let waiting: u32 = reader.narrow()?;
-        let ended = reader.number()?;
-        let busy_millis = reader.number()?;
-        let work = Work { ended, busy_millis };
-        let waking_request = match read_text(reader)? {
-            Some(text) => Some(WakingRequest::new(reader.number()?, &text)),
-            None => None,
-        };
-
-        Ok(Self {
-            id: FunctionId { namespace, name },
-            called,
-            in_flight,
-            waiting,
-            work,
-            waking_request,
-            example: read_example(reader)?,
-            browser_waited_at: reader.number()?,
-        })
-    }
-}
-
-fn write_example(out: &mut Writer, example: Option<&UseExample>) {
-    let Some(example) = example else {
-        return out.byte(0);
-    };
-    out.byte(match example.state {
-        UseState::Ended => 1,
-        UseState::Open => 2,
-    });
-    out.number(example.at);
-    write_text(out, &example.request);
-    write_text(out, &example.caller);
-}
-
-fn read_example(reader: &mut Reader) -> Result<Option<UseExample>, DecodeError> {
-    let state = match reader.byte()? {
-        0 => return Ok(None),
-        1 => UseState::Ended,
-        2 => UseState::Open,
-        _ => return Err(DecodeError("has an unknown state of a call")),
-    };
-    let at = reader.number()?;
-    let request = read_text(reader)?.unwrap_or_default();
-    let caller = read_text(reader)?.unwrap_or_default();
-    Ok(Some(UseExample::new(state, at, &request, &caller)))
-}
-
-/// Returns whether the format can represent a name.
-fn fits(name: &str) -> bool {
-    !name.is_empty() && u8::try_from(name.len()).is_ok()
-}
-
-/// The length takes one byte: names of functions are shorter than 256.
-fn write_text(out: &mut Writer, text: &str) {
-    out.byte(u8::try_from(text.len()).expect("longer names were left out"));
-    out.raw(text.as_bytes());
-}
-
-fn read_text(reader: &mut Reader) -> Result<Option<Arc<str>>, DecodeError> {
-    let length = reader.byte()?;
-    if length == 0 {
-        return Ok(None);
-    }
-
-    let bytes: Vec<u8> = (0..length)
-        .map(|_| reader.byte())
-        .collect::<Result<_, _>>()?;
-    let text =
-        String::from_utf8(bytes).map_err(|_invalid| DecodeError("has a name that is not UTF-8"))?;
-    Ok(Some(text.into()))
 }
 
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use slimfaas_model::example::UseState;
 
     use super::*;
 
@@ -334,25 +135,25 @@ mod tests {
             ..function("a", "f", 300, 1, 0)
         };
         let bytes = [
-            &[4, 0, 0, 0, 0, 0, 0, 0, 7, 1, 0xad, 2, 3, 2][..],
-            &[1, b'a', 1, b'f', 0xac, 2, 1, 0, 5, 0xac, 2, 1, b'G', 9],
-            &[2, 8, 1, b'R', 0, 6],
-            &[0, 1, b'g', 0, 0, 2, 0, 0, 0, 0, 0],
+            &[0, 0, 0, 0, 0, 0, 0, 7, 1, 0xad, 2, 1, 1, 0, 2][..],
+            &[1, b'a', 1, b'f', 0xac, 2, 1, 0, 5, 0xac, 2, 1, 9, 1, b'G'],
+            &[1, 1, 8, 1, b'R', 0, 6],
+            &[1, b'a', 1, b'g', 0, 0, 2, 0, 0, 0, 0, 0],
         ]
         .concat();
         let both = first_part(vec![busy, function("a", "g", 0, 0, 2)]);
-        assert_eq!(both.encode(), bytes);
+        assert_eq!(both.to_row(), bytes);
         assert_eq!(decode(&bytes), Ok(both));
 
         let long = "n".repeat(200);
         let digest = changes(vec![function("a", &long, 0, 0, 0)]);
         let bytes = [
-            &[4, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 1, b'a', 200],
+            &[0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 1, b'a', 200, 1],
             long.as_bytes(),
             &[0; 8],
         ]
         .concat();
-        assert_eq!(digest.encode(), bytes);
+        assert_eq!(digest.to_row(), bytes);
         assert_eq!(decode(&bytes), Ok(digest));
     }
 
@@ -364,23 +165,22 @@ mod tests {
 
     /// Returns a valid header, followed by these bytes as the list of functions.
     fn with(list: &[u8]) -> Vec<u8> {
-        let empty = changes(Vec::new()).encode();
+        let empty = changes(Vec::new()).to_row();
         [&empty[..empty.len() - 1], list].concat()
     }
 
     #[test]
     fn rejects_malformed_digests() {
-        let empty = changes(Vec::new()).encode();
+        let empty = changes(Vec::new()).to_row();
         check(&[], "ends too early");
-        check(&[VERSION + 1], "unknown version");
         check(&empty[..5], "ends too early");
         check(&[&empty[..], &[0]].concat(), "trailing bytes");
 
-        check(&with(&[0xe9, 0x07]), "more than 1000");
+        let too_many = changes(vec![function("a", "f", 0, 0, 0); FUNCTIONS_MAX + 1]);
+        check(&too_many.to_row(), "more than 1000");
+        check(&with(&[0xe9, 0x07]), "ends too early");
         check(&with(&[0xff; 10]), "number");
-        check(&with(&[1, 0, 1, b'f', 0, 0, 0, 0, 0]), "empty name");
         check(&with(&[1, 1, 0xff, 1, b'f', 0, 0, 0]), "UTF-8");
-        check(&with(&[1, 1, b'a', 0, 0, 0, 0]), "empty name");
         check(
             &with(&[1, 1, b'a', 1, b'f', 0, 0xff, 0xff, 0xff, 0xff, 0x1f, 0]),
             "number",
@@ -391,10 +191,8 @@ mod tests {
     fn largest_digest_fits_a_call() {
         let name = "n".repeat(255);
         let mut functions = Vec::new();
-        for index in 0..FUNCTIONS_MAX {
-            // Namespaces alternate, so that each is written out.
-            let namespace = &name[..254 - index % 2];
-            let mut largest = function(namespace, &name, u64::MAX, u32::MAX, u32::MAX);
+        for _ in 0..FUNCTIONS_MAX {
+            let mut largest = function(&name, &name, u64::MAX, u32::MAX, u32::MAX);
             largest.work = Work {
                 ended: u64::MAX,
                 busy_millis: u64::MAX,
@@ -417,7 +215,7 @@ mod tests {
             functions,
         };
 
-        let bytes = digest.encode();
+        let bytes = digest.to_row();
 
         assert!(bytes.len() <= 1 << 20, "{}", bytes.len());
         assert_eq!(decode(&bytes), Ok(digest));
@@ -445,18 +243,15 @@ mod tests {
             functions in proptest::collection::vec(activities(), 0..30),
         ) {
             let digest = Digest { run, sequence, now: Tick(now), scope, functions };
-            prop_assert_eq!(decode(&digest.encode()), Ok(digest));
+            prop_assert_eq!(decode(&digest.to_row()), Ok(digest));
         }
 
         #[test]
         fn decodes_or_rejects_any_bytes(
-            mut bytes in proptest::collection::vec(any::<u8>(), 0..100),
+            bytes in proptest::collection::vec(any::<u8>(), 0..100),
         ) {
-            if let Some(first) = bytes.first_mut() {
-                *first = VERSION;
-            }
             if let Ok(digest) = decode(&bytes) {
-                prop_assert_eq!(decode(&digest.encode()), Ok(digest));
+                prop_assert_eq!(decode(&digest.to_row()), Ok(digest));
             }
         }
     }

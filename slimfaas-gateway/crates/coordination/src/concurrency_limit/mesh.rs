@@ -16,7 +16,7 @@ use slimfaas_model::net::peer::{NOWHERE, Peer};
 use slimfaas_peer::{CallError, NotDone};
 use slimfaas_permits::Gateways;
 use slimfaas_platform::clock::{self, Instant};
-use slimfaas_platform::workers::{changed_or_pending, wait_or_pending};
+use slimfaas_platform::workers::{changed_or_pending, send_if_changed, wait_or_pending};
 use tokio::sync::{Notify, watch};
 
 use super::wire::{PermitsReply, PermitsRequest};
@@ -125,11 +125,7 @@ impl Mesh {
 
     fn publish(&self, peers: &[Peer]) {
         let gateways = decide_gateways(&self.local_name, peers, &self.routes.borrow());
-        self.gateways.send_if_modified(|current| {
-            let is_modified = *current != gateways;
-            *current = gateways;
-            is_modified
-        });
+        send_if_changed(&self.gateways, gateways);
     }
 
     /// Probes one peer periodically; never returns.
@@ -273,7 +269,7 @@ impl Mesh {
     }
 
     async fn send(&self, peer: &str, request: &PermitsRequest, timeout: Duration) -> PermitsReply {
-        let encoded = request.to_row().into();
+        let encoded = request.to_message();
         match self.transport.call(peer, encoded, timeout).await {
             Ok(reply) => PermitsReply::from_row(reply).unwrap_or(PermitsReply::Refused),
             Err(CallError::Failed(_) | CallError::NotDone(NotDone::Busy)) => PermitsReply::Refused,

@@ -26,7 +26,7 @@ impl PermitsRequest {
     pub(super) fn relayed_to(&self, gateway: &str) -> Self {
         Self::Relay {
             to: gateway.to_owned(),
-            request: self.to_row().into(),
+            request: self.to_message(),
         }
     }
 }

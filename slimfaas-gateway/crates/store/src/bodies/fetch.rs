@@ -5,6 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use slimfaas_model::codec::Codec;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::net::peer::Peer;
 use slimfaas_model::queue::request::BodyFile;
@@ -238,12 +239,12 @@ async fn fetch_from(
 }
 
 async fn call(client: &PeerClient, peer: &Peer, read: ReadCall) -> Option<ReadReply> {
-    let payload = read.encode();
+    let payload = read.to_message();
     for _ in 0..CALLS_MAX {
         let deadline = clock::now() + CALL_TIMEOUT;
         let call = client.call(peer.address, CallKind::BodyRead, payload.clone(), deadline);
         match call.await {
-            Ok(answer) => return ReadReply::decode(answer).ok(),
+            Ok(answer) => return ReadReply::from_row(answer).ok(),
             Err(error) => {
                 tracing::debug!(peer = %peer.name, %error, "failed to fetch a body from a peer")
             }

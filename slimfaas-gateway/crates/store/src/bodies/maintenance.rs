@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use slimfaas_model::codec::Codec;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::net::peer::Peer;
 use slimfaas_model::queue::request::BodyFile;
@@ -315,10 +316,10 @@ pub(super) async fn hand_over(shared: &Arc<BodiesShared>) {
 /// Returns whether a peer is up and lacks bodies, or does not know.
 async fn lacks(client: &PeerClient, peer: &Peer) -> bool {
     let deadline = clock::now() + 2 * MISSING_TIMEOUT;
-    let payload = ReadCall::Missing.encode();
+    let payload = ReadCall::Missing.to_message();
     let call = client.call(peer.address, CallKind::BodyRead, payload, deadline);
     match call.await {
-        Ok(answer) => ReadReply::decode(answer) != Ok(ReadReply::Missing(0)),
+        Ok(answer) => ReadReply::from_row(answer) != Ok(ReadReply::Missing(0)),
         Err(error) => matches!(error, CallError::Failed(_)),
     }
 }

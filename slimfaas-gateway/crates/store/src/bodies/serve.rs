@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use slimfaas_model::codec::Codec;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::queue::request::BodyFile;
 use slimfaas_peer::{PeerService, ServiceError, ServiceFuture};
@@ -43,8 +44,7 @@ impl PeerService for BodyWrites {
     /// Executes a peer's call to write, finish or discard this node's copy of a body.
     fn serve(&self, _from: Arc<str>, request: Bytes) -> ServiceFuture<'_> {
         Box::pin(async move {
-            let call = WriteCall::decode(request)
-                .map_err(|error| ServiceError(format!("the call {}", error.0)))?;
+            let call = WriteCall::from_row(request)?;
 
             let result = match call {
                 WriteCall::Part {
@@ -59,9 +59,9 @@ impl PeerService for BodyWrites {
 
             // A lack of space is a regular reply, so that the sender can tell its client why.
             match result {
-                Ok(reply) => Ok(reply.encode()),
-                Err(error) if is_full(&error) => Ok(WriteReply::Full.encode()),
-                Err(error) if is_over_quota(&error) => Ok(WriteReply::OverQuota.encode()),
+                Ok(reply) => Ok(reply.to_message()),
+                Err(error) if is_full(&error) => Ok(WriteReply::Full.to_message()),
+                Err(error) if is_over_quota(&error) => Ok(WriteReply::OverQuota.to_message()),
                 Err(error) => {
                     tracing::warn!(%error, "failed to write the body of a queued request");
                     Err(ServiceError(error.to_string()))
@@ -74,15 +74,14 @@ impl PeerService for BodyWrites {
 impl PeerService for BodyReads {
     fn serve(&self, _from: Arc<str>, request: Bytes) -> ServiceFuture<'_> {
         Box::pin(async move {
-            let read = ReadCall::decode(request)
-                .map_err(|error| ServiceError(format!("the call {}", error.0)))?;
+            let read = ReadCall::from_row(request)?;
             let found = match read {
                 ReadCall::Part { id, offset, max } => self.0.read_part(id, offset, max).await,
                 ReadCall::Missing => maintenance::missing(&self.0).await.map(ReadReply::Missing),
                 ReadCall::Suspect { id, file } => self.0.verify(id, file).await,
             };
             found
-                .map(|found| found.encode())
+                .map(|found| found.to_message())
                 .map_err(|error| ServiceError(error.to_string()))
         })
     }

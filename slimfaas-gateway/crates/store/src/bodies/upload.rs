@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use slimfaas_model::codec::Codec;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::net::peer::Peer;
 use slimfaas_model::queue::request::BodyFile;
@@ -270,7 +271,7 @@ pub(super) async fn run(shared: Arc<BodiesShared>, task: UploadTask) {
         Err(failure) => {
             shared.stats.count(failure);
             shared.release(id).await;
-            copies.discard(WriteCall::Discard { id }.encode()).await;
+            copies.discard(WriteCall::Discard { id }.to_message()).await;
         }
     }
 }
@@ -376,7 +377,7 @@ impl UploadWriter<'_> {
 
     async fn finish(&mut self, part: PartialBody) -> Result<BodyFile, UploadError> {
         let file = part.length_and_digest();
-        let end = WriteCall::Finish { id: self.id, file }.encode();
+        let end = WriteCall::Finish { id: self.id, file }.to_message();
         let shared = Arc::clone(&self.copies.shared);
 
         let local = shared.on_disk(move |_| part.finish());
@@ -686,7 +687,7 @@ async fn push_part(
         is_answering.store(called.is_ok(), Ordering::Relaxed);
 
         match called {
-            Ok(answer) => return WriteReply::decode(answer).ok(),
+            Ok(answer) => return WriteReply::from_row(answer).ok(),
             Err(CallError::Failed(failure)) => {
                 tracing::debug!(%to, %failure, "peer failed to store a body");
                 return None;

@@ -1,7 +1,7 @@
 //! The binary form of calls between peers about bodies. Pure.
 
 use bytes::{Bytes, BytesMut};
-use slimfaas_model::codec::{Codec, DecodeError, Reader, Result, Writer};
+use slimfaas_model::codec::{Codec, Writer, fixed, tagged};
 use slimfaas_model::id::RequestId;
 use slimfaas_model::queue::request::BodyFile;
 
@@ -12,231 +12,97 @@ pub(super) const PART_BYTES: usize = 256 << 10;
 /// Bytes that precede the data of [`WriteCall::Part`].
 pub(super) const PART_HEAD_BYTES: usize = 1 + 16 + 8 + 8;
 
-/// Capacity for a call without data.
-const SHORT_CALL_BYTES: usize = 64;
-
-/// Calls of `CallKind::BodyWrite`. Each is idempotent.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum WriteCall {
-    /// Appends data. `declared_bytes` is the length of the body in bytes, as far as it is known.
-    Part {
-        id: RequestId,
-        offset: u64,
-        declared_bytes: u64,
-        data: Bytes,
-    },
-    /// The body is complete. Answered once it is on the disk.
-    Finish { id: RequestId, file: BodyFile },
-    /// The upload failed, or its request was rejected.
-    Discard { id: RequestId },
+tagged! {
+    /// Calls of `CallKind::BodyWrite`. Each is idempotent.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub(super) enum WriteCall {
+        /// Appends data. `declared_bytes` is the body's length in bytes, as far as it is known.
+        Part {
+            id: RequestId,
+            offset: u64 as fixed,
+            declared_bytes: u64 as fixed,
+            data: Bytes as unprefixed,
+        } = 1,
+        /// The body is complete. Answered once it is on the disk.
+        Finish { id: RequestId, file: BodyFile } = 2,
+        /// The upload failed, or its request was rejected.
+        Discard { id: RequestId } = 3,
+    }
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum WriteReply {
-    /// The call succeeded. `node` is the id of the peer, which changes with its disk.
-    Done { node: u64 },
-    /// The disk is nearly full.
-    Full,
-    /// The peer does not have the preceding parts.
-    Unknown,
-    /// The peer's body files have reached their quota.
-    OverQuota,
+tagged! {
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub(super) enum WriteReply {
+        /// The call succeeded. `node` is the id of the peer, which changes with its disk.
+        Done { node: u64 as fixed } = 0,
+        /// The disk is nearly full.
+        Full = 1,
+        /// The peer does not have the preceding parts.
+        Unknown = 2,
+        /// The peer's body files have reached their quota.
+        OverQuota = 3,
+    }
 }
 
-/// Calls of `CallKind::BodyRead`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ReadCall {
-    /// Reads up to `max` bytes at `offset`.
-    Part {
-        id: RequestId,
-        offset: u64,
-        max: u32,
-    },
-    /// Asks how many bodies the peer lacks, and has it fetch them now.
-    Missing,
-    /// The peer's content did not match the digest: it should verify its file.
-    Suspect { id: RequestId, file: BodyFile },
+tagged! {
+    /// Calls of `CallKind::BodyRead`.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub(super) enum ReadCall {
+        /// Reads up to `max` bytes at `offset`.
+        Part {
+            id: RequestId,
+            offset: u64,
+            max: u32,
+        } = 1,
+        /// Asks how many bodies the peer lacks, and has it fetch them now.
+        Missing = 2,
+        /// The peer's content did not match the digest: it should verify its file.
+        Suspect { id: RequestId, file: BodyFile } = 3,
+    }
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum ReadReply {
-    Part(Bytes),
-    Absent,
-    Missing(u64),
+tagged! {
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub(super) enum ReadReply {
+        Part(Bytes) = 0,
+        Absent = 1,
+        Missing(u64) = 2,
+    }
+}
+
+/// Encodes data as the rest of a call, without a length, so that uploads can append it in place.
+mod unprefixed {
+    use bytes::Bytes;
+    use slimfaas_model::codec::{Reader, Result, Writer};
+
+    pub(super) fn write(data: &[u8], writer: &mut Writer) {
+        writer.raw(data);
+    }
+
+    pub(super) fn read(reader: &mut Reader) -> Result<Bytes> {
+        Ok(reader.remainder())
+    }
 }
 
 impl WriteCall {
-    // The first byte of a call.
-    const PART: u8 = 1;
-    const FINISH: u8 = 2;
-    const DISCARD: u8 = 3;
-
     /// The head of a part, with room for its data.
     pub(super) fn begin_part(id: RequestId, offset: u64, declared_bytes: u64) -> BytesMut {
+        let head = Self::Part {
+            id,
+            offset,
+            declared_bytes,
+            data: Bytes::new(),
+        };
         let mut writer = Writer::with_capacity(PART_HEAD_BYTES + PART_BYTES);
-        writer.byte(Self::PART);
-        writer.raw(&id.0);
-        writer.fixed(offset);
-        writer.fixed(declared_bytes);
+        head.write(&mut writer);
         BytesMut::from(Bytes::from(writer.0))
-    }
-
-    /// Encodes a call as its tag, the request's id, and its other fields.
-    pub(super) fn encode(&self) -> Bytes {
-        match self {
-            Self::Part {
-                id,
-                offset,
-                declared_bytes,
-                data,
-            } => {
-                // Uploads build parts in place, so a part has its own encoder and buffer.
-                let mut part = Self::begin_part(*id, *offset, *declared_bytes);
-                part.extend_from_slice(data);
-                part.freeze()
-            }
-            Self::Finish { id, file } => {
-                let mut writer = Writer::with_capacity(SHORT_CALL_BYTES);
-                writer.byte(Self::FINISH);
-                writer.raw(&id.0);
-                file.write(&mut writer);
-                writer.0.into()
-            }
-            Self::Discard { id } => {
-                let mut writer = Writer::with_capacity(SHORT_CALL_BYTES);
-                writer.byte(Self::DISCARD);
-                writer.raw(&id.0);
-                writer.0.into()
-            }
-        }
-    }
-
-    /// Decodes a call. The data of a part shares the memory of `bytes`.
-    pub(super) fn decode(bytes: Bytes) -> Result<Self> {
-        let mut reader = Reader::new(bytes.clone());
-        match reader.byte()? {
-            Self::PART => Ok(Self::Part {
-                id: RequestId::read(&mut reader)?,
-                offset: reader.fixed()?,
-                declared_bytes: reader.fixed()?,
-                // The data is the rest of the call, without a length.
-                data: bytes.slice(PART_HEAD_BYTES..),
-            }),
-            Self::FINISH => {
-                let id = RequestId::read(&mut reader)?;
-                let file = BodyFile::read(&mut reader)?;
-                reader.end()?;
-                Ok(Self::Finish { id, file })
-            }
-            Self::DISCARD => {
-                let id = RequestId::read(&mut reader)?;
-                reader.end()?;
-                Ok(Self::Discard { id })
-            }
-            _ => Err(DecodeError("has an unknown kind of call")),
-        }
-    }
-}
-
-impl WriteReply {
-    pub(super) fn encode(self) -> Bytes {
-        let mut writer = Writer::with_capacity(9);
-        match self {
-            Self::Done { node } => {
-                writer.byte(0);
-                writer.fixed(node);
-            }
-            Self::Full => writer.byte(1),
-            Self::Unknown => writer.byte(2),
-            Self::OverQuota => writer.byte(3),
-        }
-        writer.0.into()
-    }
-
-    pub(super) fn decode(bytes: Bytes) -> Result<Self> {
-        let mut reader = Reader::new(bytes);
-        let written = match reader.byte()? {
-            0 => Self::Done {
-                node: reader.fixed()?,
-            },
-            1 => Self::Full,
-            2 => Self::Unknown,
-            3 => Self::OverQuota,
-            _ => return Err(DecodeError("has an unknown kind of answer")),
-        };
-        reader.end()?;
-        Ok(written)
-    }
-}
-
-impl ReadCall {
-    pub(super) fn encode(self) -> Bytes {
-        let mut writer = Writer::with_capacity(SHORT_CALL_BYTES);
-        match self {
-            Self::Part { id, offset, max } => {
-                writer.byte(1);
-                writer.raw(&id.0);
-                writer.number(offset);
-                writer.number(max.into());
-            }
-            Self::Missing => writer.byte(2),
-            Self::Suspect { id, file } => {
-                writer.byte(3);
-                writer.raw(&id.0);
-                file.write(&mut writer);
-            }
-        }
-        writer.0.into()
-    }
-
-    pub(super) fn decode(bytes: Bytes) -> Result<Self> {
-        let mut reader = Reader::new(bytes);
-        let read = match reader.byte()? {
-            1 => Self::Part {
-                id: RequestId::read(&mut reader)?,
-                offset: reader.number()?,
-                max: reader.narrow()?,
-            },
-            2 => Self::Missing,
-            3 => Self::Suspect {
-                id: RequestId::read(&mut reader)?,
-                file: BodyFile::read(&mut reader)?,
-            },
-            _ => return Err(DecodeError("has an unknown kind of call")),
-        };
-        reader.end()?;
-        Ok(read)
-    }
-}
-
-impl ReadReply {
-    pub(super) fn encode(&self) -> Bytes {
-        match self {
-            Self::Part(data) => [&[0], &data[..]].concat().into(),
-            Self::Absent => Bytes::from_static(&[1]),
-            Self::Missing(count) => {
-                let mut writer = Writer::with_capacity(9);
-                writer.byte(2);
-                writer.fixed(*count);
-                writer.0.into()
-            }
-        }
-    }
-
-    pub(super) fn decode(bytes: Bytes) -> Result<Self> {
-        let mut reader = Reader::new(bytes.clone());
-        match reader.byte()? {
-            0 => Ok(Self::Part(bytes.slice(1..))),
-            1 => Ok(Self::Absent),
-            2 => Ok(Self::Missing(reader.fixed()?)),
-            _ => Err(DecodeError("has an unknown kind of answer")),
-        }
     }
 }
 
 /// Returns whether an encoded call is [`WriteCall::Finish`].
-pub(super) fn is_finish(call: &[u8]) -> bool {
-    call.first() == Some(&WriteCall::FINISH)
+pub(super) fn is_finish(call: &Bytes) -> bool {
+    let call = WriteCall::from_row(call.clone());
+    matches!(call, Ok(WriteCall::Finish { .. }))
 }
 
 #[cfg(test)]
@@ -268,7 +134,7 @@ mod tests {
             WriteCall::Finish { id: ID, file: FILE },
             WriteCall::Discard { id: ID },
         ] {
-            assert_eq!(WriteCall::decode(write.encode()), Ok(write));
+            assert_eq!(WriteCall::from_row(write.to_message()), Ok(write));
         }
 
         for written in [
@@ -276,7 +142,7 @@ mod tests {
             WriteReply::Full,
             WriteReply::Unknown,
         ] {
-            assert_eq!(WriteReply::decode(written.encode()), Ok(written));
+            assert_eq!(WriteReply::from_row(written.to_message()), Ok(written));
         }
 
         for read in [
@@ -288,7 +154,7 @@ mod tests {
             ReadCall::Missing,
             ReadCall::Suspect { id: ID, file: FILE },
         ] {
-            assert_eq!(ReadCall::decode(read.encode()), Ok(read));
+            assert_eq!(ReadCall::from_row(read.to_message()), Ok(read));
         }
 
         for found in [
@@ -297,7 +163,7 @@ mod tests {
             ReadReply::Absent,
             ReadReply::Missing(3),
         ] {
-            assert_eq!(ReadReply::decode(found.encode()), Ok(found));
+            assert_eq!(ReadReply::from_row(found.to_message()), Ok(found));
         }
     }
 
@@ -309,19 +175,19 @@ mod tests {
             declared_bytes: 0,
             data: Bytes::new(),
         }
-        .encode();
+        .to_message();
         assert_eq!(part.len(), PART_HEAD_BYTES);
-        assert!(WriteCall::decode(part.slice(..PART_HEAD_BYTES - 1)).is_err());
+        assert!(WriteCall::from_row(part.slice(..PART_HEAD_BYTES - 1)).is_err());
 
-        let finish = WriteCall::Finish { id: ID, file: FILE }.encode();
-        assert!(WriteCall::decode(finish.slice(..finish.len() - 1)).is_err());
+        let finish = WriteCall::Finish { id: ID, file: FILE }.to_message();
+        assert!(WriteCall::from_row(finish.slice(..finish.len() - 1)).is_err());
 
         for bytes in [&[][..], &[9]] {
             let bytes = Bytes::copy_from_slice(bytes);
-            assert!(WriteCall::decode(bytes.clone()).is_err());
-            assert!(WriteReply::decode(bytes.clone()).is_err());
-            assert!(ReadCall::decode(bytes.clone()).is_err());
-            assert!(ReadReply::decode(bytes).is_err());
+            assert!(WriteCall::from_row(bytes.clone()).is_err());
+            assert!(WriteReply::from_row(bytes.clone()).is_err());
+            assert!(ReadCall::from_row(bytes.clone()).is_err());
+            assert!(ReadReply::from_row(bytes).is_err());
         }
     }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use slimfaas_model::codec::{Codec, DecodeError, Reader, Writer};
+use slimfaas_model::codec::{Codec, Reader, Writer, fixed, record};
 use slimfaas_model::net::peer::{DesiredNodes, Peer};
 use slimfaas_platform::clock::{self, Instant};
 use tokio::sync::watch;
@@ -60,32 +60,13 @@ const SERVED: u8 = 0;
 
 const HEADER_BYTES: usize = 1 + 3 * 8;
 
-/// The start of every call.
-pub(super) struct CallHeader {
-    pub(super) kind: u8,
-    pub(super) cluster: u64,
-    pub(super) from: u64,
-    pub(super) to: u64,
-}
-
-impl CallHeader {
-    pub(super) fn write(&self, writer: &mut Writer) {
-        writer.byte(self.kind);
-        writer.fixed(self.cluster);
-        writer.fixed(self.from);
-        writer.fixed(self.to);
-    }
-
-    /// The header of a call, and the rest of it.
-    pub(super) fn read(payload: Bytes) -> Result<(Self, Bytes), DecodeError> {
-        let mut reader = Reader::new(payload.clone());
-        let header = Self {
-            kind: reader.byte()?,
-            cluster: reader.fixed()?,
-            from: reader.fixed()?,
-            to: reader.fixed()?,
-        };
-        Ok((header, payload.slice(HEADER_BYTES..)))
+record! {
+    /// The start of every call.
+    pub(super) struct CallHeader {
+        pub(super) kind: u8,
+        pub(super) cluster: u64 as fixed,
+        pub(super) from: u64 as fixed,
+        pub(super) to: u64 as fixed,
     }
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
-use slimfaas_model::codec::Codec;
+use slimfaas_model::codec::{Codec, Reader};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::net::client::ClientId;
@@ -720,9 +720,11 @@ impl Store {
     /// Answers a call of a peer's `Transport`, which must be authenticated. Errors are part of the
     /// answer.
     pub async fn serve(&self, payload: Bytes) -> Bytes {
-        let Ok((header, body)) = CallHeader::read(payload) else {
+        let mut reader = Reader::new(payload);
+        let Ok(header) = CallHeader::read(&mut reader) else {
             return refused(CallRefusal::Malformed);
         };
+        let body = reader.remainder();
 
         // A hello is answered even while the files are closed.
         if header.kind == kind::HELLO {

@@ -9,6 +9,7 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::{RequestId, RunId, ScheduleId};
 use slimfaas_model::net::client::ClientId;
 use slimfaas_model::queue::request::{BodyFile, PayloadHead, QueuedBody, RequestPayload};
+use strum::VariantArray;
 
 use super::ReplicatedState;
 use crate::state::documents::command::{DocumentCommand, DocumentPart};
@@ -307,7 +308,7 @@ fn entries_and_rows_have_their_format() {
 
 #[test]
 fn replies_have_their_format() {
-    let limits = Limit::ALL.map(Reply::Refused);
+    let limits = Limit::VARIANTS.iter().copied().map(Reply::Refused);
     let others = [
         Reply::Done,
         Reply::Stale,
@@ -329,7 +330,7 @@ fn replies_have_their_format() {
         },
         Reply::Evicting,
     ];
-    let replies = limits.into_iter().chain(others).chain(durable).collect();
+    let replies = limits.chain(others).chain(durable).collect();
 
     let mut text = String::new();
     for reply in [

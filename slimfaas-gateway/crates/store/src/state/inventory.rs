@@ -251,7 +251,7 @@ impl StoreInventory {
     /// files, but not with the calls.
     pub(crate) fn take(tables: &impl TableReader) -> Result<Self> {
         let mut inventory = Self::default();
-        for table in StateTable::ALL {
+        for &table in StateTable::VARIANTS {
             inventory.count_table(table, tables)?;
         }
         Ok(inventory)

@@ -2,6 +2,7 @@
 
 use slimfaas_model::codec::tagged;
 use slimfaas_model::queue::call::CallSecret;
+use strum::{IntoStaticStr, VariantArray};
 
 tagged! {
     /// The result of a command, for its proposer.
@@ -47,7 +48,7 @@ tagged! {
 
 tagged! {
     /// A limit, as named to callers.
-    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr)]
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, IntoStaticStr, VariantArray)]
     #[strum(serialize_all = "snake_case")]
     pub enum Limit {
         /// Queued requests of one function.
@@ -78,21 +79,6 @@ tagged! {
 }
 
 impl Limit {
-    /// All limits, in the order of their tags.
-    pub const ALL: [Self; 11] = [
-        Self::FunctionRequests,
-        Self::FunctionBytes,
-        Self::TotalRequests,
-        Self::TotalBytes,
-        Self::JobRuns,
-        Self::AllJobRuns,
-        Self::JobSchedules,
-        Self::ClientShare,
-        Self::ClientStoreShare,
-        Self::NamespaceShare,
-        Self::FunctionShare,
-    ];
-
     /// Returns the name that clients see in a rejection.
     pub fn as_str(self) -> &'static str {
         self.into()

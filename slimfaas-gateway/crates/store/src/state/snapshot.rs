@@ -6,6 +6,7 @@ use std::cmp::Ordering;
 use bytes::Bytes;
 use slimfaas_model::codec::{DecodeError, Reader, Writer};
 use slimfaas_model::id::RequestId;
+use strum::VariantArray;
 
 use crate::state::queue::plan;
 use crate::state::tables::{Result, Row, StateTable, TableError, TableReader, decode};
@@ -27,7 +28,7 @@ impl SnapshotPosition {
     /// Returns the position of the first chunk.
     pub fn start() -> Self {
         Self {
-            table: StateTable::ALL[0],
+            table: StateTable::VARIANTS[0],
             from: Vec::new(),
         }
     }
@@ -44,7 +45,7 @@ pub fn chunk_at(
 ) -> Result<(Bytes, Option<SnapshotPosition>)> {
     let mut writer = Writer::with_capacity(CHUNK_BYTES + SPARE_BYTES);
 
-    for table in StateTable::ALL {
+    for &table in StateTable::VARIANTS {
         let from = match table.cmp(&position.table) {
             Ordering::Less => continue,
             Ordering::Equal => &position.from[..],
@@ -114,7 +115,8 @@ pub(crate) fn rows_of(chunk: Bytes) -> std::result::Result<Vec<(StateTable, Row)
     let mut reader = Reader::new(chunk.slice(..content.len()));
     let mut rows = Vec::new();
     while !reader.is_empty() {
-        let table = StateTable::of(reader.byte()?).ok_or(DecodeError("has an unknown table"))?;
+        let table =
+            StateTable::from_repr(reader.byte()?).ok_or(DecodeError("has an unknown table"))?;
         let key = reader.bytes()?.to_vec();
         let value = reader.bytes()?;
         rows.push((table, (key, value)));

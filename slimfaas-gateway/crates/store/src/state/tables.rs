@@ -4,9 +4,12 @@ pub(crate) mod overlay;
 
 use bytes::Bytes;
 use slimfaas_model::codec::{Codec, DecodeError, hex};
+use strum::{FromRepr, IntoStaticStr, VariantArray};
 
 /// One ordered table. Its number is part of the format of snapshots, and its name of the files.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, FromRepr, IntoStaticStr, VariantArray,
+)]
 #[strum(serialize_all = "snake_case")]
 #[repr(u8)]
 pub enum StateTable {
@@ -65,37 +68,6 @@ pub enum StateTable {
 }
 
 impl StateTable {
-    pub(crate) const ALL: [Self; 24] = [
-        Self::Meta,
-        Self::Functions,
-        Self::Nodes,
-        Self::QueuedRequests,
-        Self::Requests,
-        Self::Ready,
-        Self::Held,
-        Self::Timers,
-        Self::Dead,
-        Self::Replies,
-        Self::Bodies,
-        Self::JobRuns,
-        Self::JobSpecs,
-        Self::JobSchedules,
-        Self::Documents,
-        Self::Keys,
-        Self::Results,
-        Self::Ordered,
-        Self::Deferred,
-        Self::Holdings,
-        Self::Finished,
-        Self::Flows,
-        Self::Turns,
-        Self::JobCallbacks,
-    ];
-
-    pub(crate) fn of(number: u8) -> Option<Self> {
-        Self::ALL.get(usize::from(number)).copied()
-    }
-
     /// Returns the table's name in the storage format and in messages.
     pub(crate) fn as_str(self) -> &'static str {
         self.into()

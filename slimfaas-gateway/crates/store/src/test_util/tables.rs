@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use bytes::Bytes;
+use strum::VariantArray;
 
 use crate::state::tables::{Result, Row, StateTable, TableReader, Tables};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemoryTables {
-    tables: [BTreeMap<Vec<u8>, Bytes>; StateTable::ALL.len()],
+    tables: [BTreeMap<Vec<u8>, Bytes>; StateTable::VARIANTS.len()],
     /// The log, by index.
     pub entries: BTreeMap<u64, Bytes>,
 }
@@ -17,7 +18,7 @@ pub struct MemoryTables {
 impl MemoryTables {
     /// All rows in order.
     pub fn rows(&self) -> impl Iterator<Item = (StateTable, &[u8], &Bytes)> {
-        StateTable::ALL.into_iter().flat_map(|table| {
+        StateTable::VARIANTS.iter().flat_map(|&table| {
             let rows = self.tables[table as usize].iter();
             rows.map(move |(key, value)| (table, &**key, value))
         })

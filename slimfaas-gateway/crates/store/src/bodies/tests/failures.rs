@@ -1,5 +1,7 @@
 //! Unreachable nodes and full disks.
 
+use slimfaas_model::codec::Codec;
+
 use crate::bodies::fetch::FetchGuard;
 use crate::bodies::wire::{WriteCall, WriteReply};
 use crate::bodies::{UPLOADS_MAX, UploadError};
@@ -144,10 +146,10 @@ async fn a_part_that_arrives_after_its_release_leaves_no_file() {
     let reply = cluster
         .bodies("a")
         .writes()
-        .serve("b".into(), late.encode())
+        .serve("b".into(), late.to_message())
         .await
         .unwrap();
 
-    assert_eq!(WriteReply::decode(reply), Ok(WriteReply::Unknown));
+    assert_eq!(WriteReply::from_row(reply), Ok(WriteReply::Unknown));
     assert_eq!(cluster.files("a"), [""; 0]);
 }

@@ -3,6 +3,7 @@
 use slimfaas_model::function::StoredPart;
 use slimfaas_model::queue::call::CallSecret;
 use slimfaas_model::queue::request::{QueuedBody, RequestPayload};
+use strum::VariantArray;
 
 use super::*;
 use crate::state::queue::call::{
@@ -505,7 +506,7 @@ fn check_drains(machine: &mut Machine) {
     machine.apply(0, budget("a", 0));
 
     assert_eq!(machine.queue.totals(), (0, 0));
-    for table in StateTable::ALL {
+    for &table in StateTable::VARIANTS {
         if !matches!(table, StateTable::Meta | StateTable::Nodes) {
             assert_eq!(machine.tables.count(table), 0, "{table:?}");
         }

@@ -6,6 +6,7 @@ use slimfaas_model::function::StoredPart;
 use slimfaas_model::queue::call::CallSecret;
 use slimfaas_model::share::largest_share;
 use slimfaas_model::spec::WhenFull;
+use strum::VariantArray;
 
 use super::*;
 use crate::state::queue::call::{
@@ -839,7 +840,7 @@ fn check_drains(machine: &mut Machine) {
     }
 
     assert_eq!(machine.queue.totals(), (0, 0));
-    for table in StateTable::ALL {
+    for &table in StateTable::VARIANTS {
         if !matches!(table, StateTable::Meta | StateTable::Nodes) {
             assert_eq!(machine.tables.count(table), 0, "{table:?}");
         }

@@ -17,8 +17,7 @@ use std::{io, thread};
 
 use futures::future::BoxFuture;
 use slimfaas_admin::{
-    Api, ApiThreads, ClickLimit, DeadLetterRetention, History, RoleTokens, StatusWorker,
-    dashboard_link, job_log_readers,
+    Api, ApiThreads, ClickLimit, History, RoleTokens, StatusWorker, dashboard_link, job_log_readers,
 };
 use slimfaas_config::{Config, Limits, OrchestratorConfig};
 use slimfaas_coordination::{PeerServices, SleepRequests};
@@ -343,7 +342,6 @@ impl Foundation {
             registry: Arc::clone(&source.registry),
             history: Arc::clone(&self.history),
             orchestrator: Arc::clone(&source.orchestrator),
-            wake: Arc::new(self.wake.clone()),
             scaler: self.wake.clone(),
             sleep_requests,
             samples: scraper.reader(),
@@ -364,7 +362,7 @@ impl Foundation {
             bodies: storage.map(|storage| storage.bodies.clone()),
             jobs: jobs.clone(),
             documents: storage.map(|storage| Arc::clone(&storage.documents)),
-            retention: DeadLetterRetention::of(config),
+            queue_limits: config.queue,
         });
 
         let workers = ApiWorkers {
@@ -392,7 +390,10 @@ impl Foundation {
         } = self;
 
         let (admission, limits) = admission(config, budgets.process.connections, instruments);
-        let buffers = BodyBuffers::open(config, budgets, self.storage.as_ref(), instruments)?;
+        let body_memory = body_memory(budgets, instruments);
+        let events = open_events(config, budgets, instruments)?;
+        let storage = self.storage.as_ref();
+        let intake = storage.map(|storage| queue_intake(storage, &body_memory, instruments));
         let guarded_port = dashboard_address
             .map(|address| (address.port(), dashboard::guard(config, &self.tokens)));
 
@@ -427,7 +428,7 @@ impl Foundation {
             // Resource limits.
             admission,
             limits,
-            body_memory: buffers.memory,
+            body_memory,
             h2_windows: Arc::new(Semaphore::new(budgets.process.wide_windows)),
 
             // Telemetry and lifecycle.
@@ -438,8 +439,8 @@ impl Foundation {
         };
         let handlers = Handlers {
             api,
-            intake: buffers.intake,
-            events: buffers.events,
+            intake,
+            events,
         };
         Ok((gateway, handlers))
     }
@@ -618,33 +619,6 @@ async fn forward_changes(
         biased; // no function is woken during shutdown
         () = end.signaled() => {}
         () = forward => {}
-    }
-}
-
-/// Everything that buffers request bodies.
-struct BodyBuffers {
-    memory: Arc<BodyMemory>,
-    events: Arc<Events>,
-    intake: Option<Arc<dyn Intake>>,
-}
-
-impl BodyBuffers {
-    /// Opens the buffers and registers their metrics.
-    fn open(
-        config: &Config,
-        budgets: &Budgets,
-        storage: Option<&QueueStorage>,
-        instruments: &Instruments,
-    ) -> Result<Self, BuildError> {
-        let memory = body_memory(budgets, instruments);
-        let events = open_events(config, budgets, instruments)?;
-        let intake = storage.map(|storage| queue_intake(storage, &memory, instruments));
-
-        Ok(Self {
-            memory,
-            events,
-            intake,
-        })
     }
 }
 

@@ -36,4 +36,4 @@ mod wake;
 mod wishes;
 
 pub use self::blocking::ApiThreads;
-pub use self::state::{Api, ClickLimit, DeadLetterRetention, job_log_readers};
+pub use self::state::{Api, ClickLimit, job_log_readers};

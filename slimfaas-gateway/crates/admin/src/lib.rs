@@ -16,6 +16,6 @@ pub mod store_admin;
 pub use self::api::dashboard::{Dashboard, dashboard_link};
 pub use self::api::stream::{StatusSources, StatusStream, StatusWorker, status_channel};
 pub use self::api::token::{RoleToken, RoleTokens, create_token_file};
-pub use self::api::{Api, ApiThreads, ClickLimit, DeadLetterRetention, job_log_readers};
+pub use self::api::{Api, ApiThreads, ClickLimit, job_log_readers};
 pub use self::history::History;
 pub use self::openapi::ApiDocuments;

@@ -165,10 +165,17 @@ impl ApiDocuments {
         is_internal: impl Fn(&Function) -> bool,
     ) -> Result<MergedDocument, DocumentsError> {
         self.store.check_responsive()?;
+
+        let mut functions = match names {
+            Some(names) => self.select_named(names, is_internal)?,
+            None => self.select_all(is_listed, is_internal),
+        };
+        functions.retain(|function| function.spec.has_api_document());
+
         let selection = Selection {
             node: self.store.me().node,
             generation: self.store.document_totals()?.generation,
-            functions: self.select(names, is_listed, is_internal)?,
+            functions,
         };
         if let Some(document) = self.cached(&selection) {
             return Ok(document);
@@ -267,21 +274,6 @@ impl ApiDocuments {
             }
         }
         functions
-    }
-
-    /// Selects the functions with documents that are visible to the caller, among `names` if given.
-    fn select(
-        &self,
-        names: Option<&BTreeSet<&str>>,
-        is_listed: impl Fn(&str) -> bool,
-        is_internal: impl Fn(&Function) -> bool,
-    ) -> Result<Vec<SelectedFunction>, DocumentsError> {
-        let mut functions = match names {
-            Some(names) => self.select_named(names, is_internal)?,
-            None => self.select_all(is_listed, is_internal),
-        };
-        functions.retain(|function| function.spec.has_api_document());
-        Ok(functions)
     }
 
     fn select_if_visible(

@@ -9,13 +9,11 @@ use anyhow::{Context, Result, ensure};
 use clap::Args;
 use serde_json::json;
 use slimfaas_config::plural::counted;
-use slimfaas_scaler::dependency_problems;
-use slimfaas_scaler::scraper::query_problems;
 
 use crate::connection::ClusterOptions;
 use crate::manifests::{
     self, CheckReport, CronJobFate, Examination, Finding, GroupPreview, Manifests, NamespaceGroups,
-    Origin, Permission, ScalerRules, Severity, SleepObstacle, SleepingMember,
+    Origin, Permission, Severity, SleepObstacle, SleepingMember,
 };
 use crate::output::{OutputOptions, note, printable, table, wrap, wrap_advice};
 
@@ -25,11 +23,6 @@ Examples:
   slimfaas check -f deployment.yaml -f k8s/
   helm template ./chart | slimfaas check -f -
   helm template ./chart | slimfaas check -f - --as-group";
-
-const SCALER_RULES: ScalerRules = ScalerRules {
-    dependencies: dependency_problems,
-    triggers: query_problems,
-};
 
 /// Files that mark a directory whose manifests must be rendered first.
 const TEMPLATE_MARKERS: [&str; 3] = ["Chart.yaml", "kustomization.yaml", "kustomization.yml"];
@@ -175,7 +168,7 @@ async fn check_cluster(arguments: &CheckArguments) -> Result<CheckReport> {
             denied.push(permission);
         }
     }
-    Ok(examination.finish(&denied, SCALER_RULES))
+    Ok(examination.finish(&denied))
 }
 
 fn check_files(arguments: &CheckArguments) -> CheckReport {
@@ -199,7 +192,7 @@ fn check_files(arguments: &CheckArguments) -> CheckReport {
         .into_iter()
         .filter(|permission| !examination.grants(permission))
         .collect();
-    examination.finish(&denied, SCALER_RULES)
+    examination.finish(&denied)
 }
 
 /// Reads an argument of `--file`, which must contain an object.

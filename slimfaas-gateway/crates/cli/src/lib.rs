@@ -41,7 +41,7 @@ use clap::{CommandFactory, Parser, Subcommand};
 use slimfaas_local::child;
 use tokio::runtime::{self, Runtime};
 
-use crate::example::command::{ExampleFunctionArguments, ExampleJobArguments};
+use crate::example::{ExampleFunctionArguments, ExampleJobArguments};
 use crate::exit::EXIT_NOT_STARTED;
 pub use crate::exit::{CliFailure, problems_error};
 pub use crate::launcher::{Launcher, LocalAccess, LocalLaunch};
@@ -171,10 +171,8 @@ fn execute(command: GatewayCommand, launcher: &dyn Launcher) -> Result<(), CliFa
         #[cfg(not(feature = "kubernetes"))]
         GatewayCommand::NeedsKubernetes { .. } => Err(anyhow::anyhow!(NO_KUBERNETES).into()),
         GatewayCommand::Completion { shell } => print_completion(shell),
-        GatewayCommand::ExampleFunction(arguments) => {
-            block_on(example::command::run_function(arguments))
-        }
-        GatewayCommand::ExampleJob(arguments) => block_on(example::command::run_job(arguments)),
+        GatewayCommand::ExampleFunction(arguments) => block_on(example::run_function(&arguments)),
+        GatewayCommand::ExampleJob(arguments) => block_on(example::run_job(arguments)),
         GatewayCommand::LocalChild { parent, command } => {
             // Returns only if the command cannot be executed.
             let error = child::become_command(parent, &command);

@@ -28,7 +28,6 @@ use serde_json::Value;
 use slimfaas_model::function::CustomKind;
 
 pub(crate) use self::finding::{Finding, Severity};
-pub(crate) use self::functions::ScalerRules;
 use self::gateway::Gateway;
 pub(crate) use self::gateway::gateway_container;
 pub(crate) use self::groups::{CronJobFate, GroupPreview, SleepObstacle, SleepingMember};
@@ -115,7 +114,7 @@ impl Examination {
     }
 
     /// Applies all rules, given the permissions that the gateways lack.
-    pub(crate) fn finish(self, denied: &[Permission], rules: ScalerRules) -> CheckReport {
+    pub(crate) fn finish(self, denied: &[Permission]) -> CheckReport {
         let inventory = self.inventory;
         let mut findings = self.findings;
 
@@ -123,7 +122,7 @@ impl Examination {
         installation::examine(&inventory, &mut findings);
         placement::examine(&inventory, &mut findings);
         let jobs = functions::examine_jobs(&inventory, &mut findings);
-        let functions = functions::examine(&inventory, rules, &mut findings);
+        let functions = functions::examine(&inventory, &mut findings);
         let groups = if self.groups == NamespaceGroups::Assumed {
             groups::preview(&inventory, &functions, &mut findings)
         } else {

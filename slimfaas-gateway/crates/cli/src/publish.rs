@@ -1,19 +1,20 @@
 //! `slimfaas publish`: publishes a CloudEvent and shows the result of each delivery.
 
-mod request;
-
 use std::io::{self, Read as _, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use bytes::Bytes;
 use clap::Args;
-use http::StatusCode;
-use slimfaas_api::events::{DeliveryReport, PublishReport};
+use http::{HeaderName, HeaderValue, Request, StatusCode, header};
+use http_body_util::Full;
+use slimfaas_api::events::{DeliveryReport, PublishReport, is_attribute_name};
 use slimfaas_config::plural::counted;
+use slimfaas_model::net::percent;
 use slimfaas_platform::clock;
+use slimfaas_platform::net::client;
 
-use self::request::CloudEvent;
 use crate::connection::GatewayOptions;
 use crate::received;
 
@@ -55,10 +56,11 @@ pub(super) struct PublishArguments {
 
 pub(super) async fn run(arguments: PublishArguments) -> Result<()> {
     let gateway = arguments.gateway.connect().await?;
-    let event = arguments.event()?;
+    let (address, host) = client::target(&gateway.url)?;
+    let request = arguments.request(host)?;
     let timeout = Duration::from_secs(arguments.timeout);
 
-    let (status, body) = request::publish(&gateway.url, event, timeout).await?;
+    let (status, body) = client::send(&address, request, timeout).await?;
     let deliveries = parse_report(status, &body)?.deliveries;
 
     for delivery in &deliveries {
@@ -75,19 +77,35 @@ pub(super) async fn run(arguments: PublishArguments) -> Result<()> {
 }
 
 impl PublishArguments {
-    fn event(&self) -> Result<CloudEvent> {
+    /// Encodes the event in the binary content mode, and asks for the reports of its deliveries.
+    fn request(&self, host: HeaderValue) -> Result<Request<Full<Bytes>>> {
         let data = self.read_data()?;
-        let content_type = match &self.content_type {
-            Some(content_type) => Some(content_type.clone()),
-            None if data.is_some() => Some(JSON.to_owned()),
-            None => None,
+        let content_type = match self.content_type.as_deref() {
+            None if data.is_some() => Some(JSON),
+            given => given,
         };
 
-        Ok(CloudEvent {
-            attributes: self.event_attributes()?,
-            content_type,
-            data: data.unwrap_or_default().into(),
-        })
+        let mut request = Request::post("/events")
+            .header(header::HOST, host)
+            .header("prefer", "return=representation")
+            .header("ce-specversion", "1.0")
+            .body(Full::new(Bytes::from(data.unwrap_or_default())))?;
+
+        let headers = request.headers_mut();
+        if let Some(content_type) = content_type {
+            let value = HeaderValue::from_str(content_type)
+                .with_context(|| format!("{content_type:?} is not a valid content type"))?;
+            headers.insert(header::CONTENT_TYPE, value);
+        }
+        for (name, value) in self.event_attributes()? {
+            ensure!(
+                is_attribute_name(&name),
+                "{name:?} is not a valid attribute: names have lower-case letters and digits only"
+            );
+            let encoded = HeaderValue::try_from(percent::encode(value.as_bytes()))?;
+            headers.insert(HeaderName::try_from(format!("ce-{name}"))?, encoded);
+        }
+        Ok(request)
     }
 
     fn read_data(&self) -> Result<Option<Vec<u8>>> {

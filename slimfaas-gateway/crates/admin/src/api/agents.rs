@@ -11,6 +11,7 @@ use slimfaas_proxy::body::Body;
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_proxy::{ApiFailure, ApiRequest};
 use slimfaas_registry::view::View;
+use slimfaas_registry::wake::Wake;
 
 use super::message::json;
 use super::state::Api;
@@ -90,7 +91,7 @@ fn record_connections(api: &Api, view: &View, mut connections: PodConnections, n
     let previous_work = traffic.work(pod, now);
     let last_use = traffic.report(connections, &function.pods, now);
     if let Some(at) = last_use {
-        api.wake.called(function, at);
+        api.scaler.called(function, at);
     }
 
     // New work cancels a stop that is under way.

@@ -230,7 +230,7 @@ async fn read<T: Send + 'static>(
     let reader = DeadLetterReader {
         store,
         view: Arc::clone(&api.registry.view()),
-        retention: api.retention,
+        limits: api.queue_limits,
         revision,
     };
     api.threads.read.run(move || work(&reader)).await

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use slimfaas_config::Config;
+use slimfaas_config::QueueLimits;
 use slimfaas_coordination::SleepRequests;
 use slimfaas_dispatch::jobs::handle::Jobs;
 use slimfaas_dispatch::queue::store_rejection;
@@ -48,8 +48,6 @@ pub struct Api {
     pub history: Arc<History>,
     /// The orchestrator that runs the replicas.
     pub orchestrator: Arc<dyn Orchestrator>,
-    /// Wakes a function, as a call would.
-    pub wake: Arc<dyn Wake>,
     /// True if the landing page and the dashboard are enabled.
     pub has_pages: bool,
     /// The status stream, which viewers join.
@@ -60,7 +58,7 @@ pub struct Api {
     pub metrics: Arc<Metrics>,
     /// The threads for blocking work.
     pub threads: ApiThreads,
-    /// Notifies the scaler of changes that are not calls.
+    /// Notifies the scaler of calls and other changes.
     pub scaler: WakeHandle,
     /// Passes an operator's sleep requests to all gateways.
     pub sleep_requests: SleepRequests,
@@ -81,14 +79,14 @@ pub struct Api {
     /// The samples of PromQL triggers, for the debug routes.
     pub samples: SampleReader,
     /// The limits that are reported with dead letters.
-    pub retention: DeadLetterRetention,
+    pub queue_limits: QueueLimits,
     /// The body files of queued requests; `None` if this gateway has no store.
     pub bodies: Option<Bodies>,
 }
 
 impl Api {
     pub(super) fn wake_now(&self, function: &Function) {
-        self.wake.wake(function, Tick::of(clock::now()));
+        self.scaler.wake(function, Tick::of(clock::now()));
     }
 
     /// Opens a body file as the body of a response; `None` if no gateway has it.
@@ -125,23 +123,6 @@ impl ClickLimit {
         }
         last_writes.insert(namespace.into(), now);
         true
-    }
-}
-
-/// The configured limits of each function's dead letters.
-#[derive(Clone, Copy)]
-pub struct DeadLetterRetention {
-    pub(super) age_secs: u64,
-    pub(super) count: u64,
-}
-
-impl DeadLetterRetention {
-    /// Reads the limits from the options.
-    pub fn of(config: &Config) -> Self {
-        Self {
-            age_secs: config.queue.dead_age.as_secs(),
-            count: config.queue.function_requests,
-        }
     }
 }
 

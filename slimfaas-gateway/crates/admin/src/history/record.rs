@@ -110,9 +110,6 @@ pub(super) struct FunctionRecord {
     /// Replica changes, oldest first like the entries.
     steps: VecDeque<ReplicaStep>,
     entries: VecDeque<HistoryEntry>,
-    /// Total size of the entries, in bytes.
-    #[serde(skip)]
-    text_bytes: usize,
     cold_start: Option<StartReceipt>,
     /// Time of the last waking request that has an entry.
     #[serde(skip)]
@@ -418,7 +415,6 @@ impl FunctionRecord {
         }
 
         for entry in previous.entries.into_iter().rev() {
-            self.text_bytes += text_bytes(&entry);
             self.entries.push_front(entry);
         }
         self.cold_start = self.cold_start.or(previous.cold_start);
@@ -518,7 +514,6 @@ impl FunctionRecord {
             return;
         }
 
-        self.text_bytes += text_bytes(&entry);
         let position = predecessor.map_or(0, |index| index + 1);
         self.entries.insert(position, entry);
         self.enforce_limits();
@@ -526,7 +521,7 @@ impl FunctionRecord {
 
     fn enforce_limits(&mut self) {
         while self.entries.len() > ENTRIES_MAX {
-            self.drop_first_entry();
+            self.entries.pop_front();
         }
         let surplus = self.steps.len().saturating_sub(STEPS_MAX);
         self.steps.drain(..surplus);
@@ -627,9 +622,8 @@ impl FunctionRecord {
     }
 
     pub(super) fn bytes(&self) -> usize {
-        self.entries.len() * size_of::<HistoryEntry>()
-            + self.text_bytes
-            + self.steps.len() * size_of::<ReplicaStep>()
+        let entries: usize = self.entries.iter().map(entry_bytes).sum();
+        entries + self.steps.len() * size_of::<ReplicaStep>()
     }
 
     /// Returns the timestamp in Unix milliseconds and the size in bytes of each entry and step.
@@ -637,7 +631,7 @@ impl FunctionRecord {
         let entries = self
             .entries
             .iter()
-            .map(|entry| (entry.at, size_of::<HistoryEntry>() + text_bytes(entry)));
+            .map(|entry| (entry.at, entry_bytes(entry)));
         let steps = self
             .steps
             .iter()
@@ -648,16 +642,10 @@ impl FunctionRecord {
     /// Removes entries and steps up to `at`, except the last step, which is still current.
     pub(super) fn forget_until(&mut self, at: u64) {
         while self.entries.front().is_some_and(|entry| entry.at <= at) {
-            self.drop_first_entry();
+            self.entries.pop_front();
         }
         while self.steps.len() > 1 && self.steps[0].unix_ms() <= at {
             self.steps.pop_front();
-        }
-    }
-
-    fn drop_first_entry(&mut self) {
-        if let Some(entry) = self.entries.pop_front() {
-            self.text_bytes -= text_bytes(&entry);
         }
     }
 }
@@ -862,8 +850,8 @@ fn is_repetition(earlier: &HistoryEntry, later: &HistoryEntry) -> bool {
     is_same_event && later.at.saturating_sub(earlier.at) <= MERGED_WITHIN_MS
 }
 
-fn text_bytes(entry: &HistoryEntry) -> usize {
-    entry.text.len() + entry.details.as_ref().map_or(0, String::len)
+fn entry_bytes(entry: &HistoryEntry) -> usize {
+    size_of::<HistoryEntry>() + entry.text.len() + entry.details.as_ref().map_or(0, String::len)
 }
 
 fn format_duration(time: Duration) -> String {

@@ -63,28 +63,22 @@ pub(super) enum FetchError {
 pub(super) async fn fetch(
     connector: &UpstreamConnector,
     endpoint: &Endpoint,
-    path: &ApiDocumentPath,
+    location: &ApiDocumentPath,
     memory: usize,
 ) -> Result<Vec<u8>, FetchError> {
-    timeout(TIMEOUT, fetch_any(connector, endpoint, path, memory))
+    let fetching = async {
+        match location {
+            ApiDocumentPath::At(path) => fetch_path(connector, endpoint, path, memory).await,
+            ApiDocumentPath::Usual => search_usual_paths(connector, endpoint, memory).await,
+            ApiDocumentPath::Nowhere => Err(FetchError::NotFound),
+        }
+    };
+    timeout(TIMEOUT, fetching)
         .await
         .unwrap_or(Err(FetchError::Timeout))
 }
 
-/// Tries each path at which the document may be, and returns the first valid document.
-async fn fetch_any(
-    connector: &UpstreamConnector,
-    endpoint: &Endpoint,
-    location: &ApiDocumentPath,
-    memory: usize,
-) -> Result<Vec<u8>, FetchError> {
-    match location {
-        ApiDocumentPath::At(path) => fetch_path(connector, endpoint, path, memory).await,
-        ApiDocumentPath::Usual => search_usual_paths(connector, endpoint, memory).await,
-        ApiDocumentPath::Nowhere => Err(FetchError::NotFound),
-    }
-}
-
+/// Returns the first valid document at one of the usual paths.
 async fn search_usual_paths(
     connector: &UpstreamConnector,
     endpoint: &Endpoint,

@@ -20,7 +20,7 @@ use self::Feature::{
     Autoscaler, Demand, Events, Freezing, GatewayOnly, Group, Private, PrivatePaths,
     ProxiedService, Release, ScheduledCalls, StatefulSet, SyncLimit, Tcp, Triggers, WakeOnService,
 };
-use super::{Examination, NamespaceGroups, Origin, ScalerRules};
+use super::{Examination, NamespaceGroups, Origin};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Feature {
@@ -325,10 +325,6 @@ impl Manifests {
         let mut objects = vec![self.workload];
         objects.extend(self.services.into_iter().chain(self.autoscaler));
         objects.extend(self.budget);
-        let rules = ScalerRules {
-            dependencies: |_, _| Vec::new(),
-            triggers: |_| Vec::new(),
-        };
 
         let report = Examination::new(
             objects,
@@ -336,7 +332,7 @@ impl Manifests {
             "shop",
             NamespaceGroups::Declared,
         )
-        .finish(&[], rules);
+        .finish(&[]);
         report
             .findings
             .into_iter()

@@ -17,11 +17,11 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::plan::{
     AgentSupport, Conflict, PodData, ScaleToZero, ServiceSupport, TargetPort,
 };
-use slimfaas_model::problem::Problem;
 use slimfaas_model::spec::{Dependency, FunctionSpec};
-use slimfaas_orchestrator::Orchestrator;
 use slimfaas_registry::Registry;
 use slimfaas_registry::view::Function;
+use slimfaas_scaler::dependency_problems;
+use slimfaas_scaler::scraper::query_problems;
 
 use super::finding::Finding;
 use super::inventory::Inventory;
@@ -29,24 +29,9 @@ use super::manifest::{creates_pods, is_function, kind, name, namespace, template
 use super::network_policies::{self, policy_gateway};
 use super::relays;
 
-/// The rules that belong to the scaler.
-#[derive(Clone, Copy)]
-pub(crate) struct ScalerRules {
-    /// Finds cycles and unknown names in `SlimFaas/DependsOn`.
-    pub(crate) dependencies: DependencyRule,
-    /// Parses the queries of a function's triggers.
-    pub(crate) triggers: fn(&Function) -> Vec<Problem>,
-}
-
-type DependencyRule = fn(&[Arc<Function>], &dyn Orchestrator) -> Vec<(FunctionId, Problem)>;
-
 /// Adds the problems of all proxied Services and functions to `findings`. Returns the functions
 /// and members that a gateway would register.
-pub(super) fn examine(
-    inventory: &Inventory,
-    rules: ScalerRules,
-    findings: &mut Vec<Finding>,
-) -> Vec<Arc<Function>> {
+pub(super) fn examine(inventory: &Inventory, findings: &mut Vec<Finding>) -> Vec<Arc<Function>> {
     for service in inventory.of_kind("Service") {
         examine_proxied_service(inventory, service, findings);
     }
@@ -60,7 +45,7 @@ pub(super) fn examine(
     let mut registered = Vec::new();
     for namespace in namespaces {
         let gateway = SimulatedGateway::new(inventory, namespace);
-        gateway.examine(rules, findings);
+        gateway.examine(findings);
         registered.extend_from_slice(gateway.registry.view().functions());
 
         let mut index = gateway.index;
@@ -166,9 +151,9 @@ impl<'a> SimulatedGateway<'a> {
     }
 
     /// Adds the problems of the namespace's functions to `findings`.
-    fn examine(&self, rules: ScalerRules, findings: &mut Vec<Finding>) {
+    fn examine(&self, findings: &mut Vec<Finding>) {
         let view = self.registry.view();
-        let unmet_dependencies = (rules.dependencies)(view.functions(), &self.index);
+        let unmet_dependencies = dependency_problems(view.functions(), &self.index);
 
         let objects = self.inventory.in_namespace(self.namespace);
         for object in objects.filter(|object| self.inventory.is_managed(object)) {
@@ -178,8 +163,7 @@ impl<'a> SimulatedGateway<'a> {
                 continue;
             };
 
-            let trigger_problems = (rules.triggers)(function);
-            for problem in trigger_problems {
+            for problem in query_problems(function) {
                 findings.push(Finding::error(object, problem));
             }
             for (dependent, problem) in &unmet_dependencies {

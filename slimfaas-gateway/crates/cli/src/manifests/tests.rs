@@ -80,15 +80,10 @@ fn cron_job(name: &str, pods: &Value) -> Value {
     object("batch/v1", "CronJob", name, spec)
 }
 
-const RULES: ScalerRules = ScalerRules {
-    dependencies: |_, _| Vec::new(),
-    triggers: |_| Vec::new(),
-};
-
 pub(super) fn as_group(objects: Vec<Value>) -> CheckReport {
     let examination =
         Examination::new(objects, Origin::Manifests, "shop", NamespaceGroups::Assumed);
-    examination.finish(&[], RULES)
+    examination.finish(&[])
 }
 
 /// Expects one finding with this text from a plain check, or none.
@@ -101,7 +96,7 @@ fn check(objects: &[&Value], expected: Option<&str>) {
         "shop",
         NamespaceGroups::Declared,
     )
-    .finish(&[], RULES);
+    .finish(&[]);
 
     match (&report.findings[..], expected) {
         ([], None) => {}
@@ -127,7 +122,7 @@ fn notes_the_setting_of_a_gitops_tool_once() {
             "shop",
             NamespaceGroups::Declared,
         )
-        .finish(&[], RULES);
+        .finish(&[]);
 
         let [finding] = &report.findings[..] else {
             panic!("{manager}: {:?}", report.findings);
@@ -533,7 +528,7 @@ fn advice_to_wake_by_a_service_names_the_option_that_the_gateway_lacks() {
         "shop",
         NamespaceGroups::Declared,
     )
-    .finish(&[], RULES);
+    .finish(&[]);
 
     let findings = format!("{:?}", report.findings);
     assert!(findings.contains("services.enabled and "), "{findings}");
@@ -836,8 +831,8 @@ fn a_group_on_a_cluster_needs_a_gateway_and_agents() {
     let group = annotated(namespace(), "Group", "shop");
     let objects = vec![group, deployment("web", "serve"), service("web", "http")];
 
-    let report = Examination::new(objects, Origin::Cluster, "shop", NamespaceGroups::Declared)
-        .finish(&[], RULES);
+    let report =
+        Examination::new(objects, Origin::Cluster, "shop", NamespaceGroups::Declared).finish(&[]);
 
     let findings = format!("{:?}", report.findings);
     assert!(findings.contains("no gateway serves"), "{findings}");
@@ -875,7 +870,7 @@ fn a_service_account_must_declare_what_its_gateways_serve() {
             "shop",
             NamespaceGroups::Declared,
         );
-        let mut findings = examination.finish(&[], RULES).findings;
+        let mut findings = examination.finish(&[]).findings;
         findings.retain(|finding| finding.severity == Severity::Error);
 
         match (&findings[..], expected) {
@@ -926,7 +921,7 @@ fn a_group_joins_the_default_installation_and_must_have_no_other() {
 
         let examination = Examination::new(objects, Origin::Manifests, "shop", groups);
 
-        let findings = format!("{:?}", examination.finish(&[], RULES).findings);
+        let findings = format!("{:?}", examination.finish(&[]).findings);
         let found = [UNSERVED, SHARED]
             .into_iter()
             .find(|text| findings.contains(text));
@@ -1090,7 +1085,7 @@ fn names_gateways_and_functions_that_a_mesh_breaks() {
         "shop",
         NamespaceGroups::Declared,
     );
-    let findings = report.finish(&[], RULES).findings;
+    let findings = report.finish(&[]).findings;
     let names_mesh = |finding: &Finding| finding.message.contains("get a Linkerd sidecar");
     assert!(findings.iter().any(names_mesh), "{findings:?}");
 }
@@ -1147,7 +1142,7 @@ fn a_gateway_in_ambient_mode_is_fine_in_a_cluster_without_agents() {
 
     for (origin, expected) in [(Origin::Cluster, false), (Origin::Manifests, true)] {
         let report = Examination::new(objects.clone(), origin, "shop", NamespaceGroups::Declared);
-        let findings = report.finish(&[], RULES).findings;
+        let findings = report.finish(&[]).findings;
         let names_mesh = |finding: &Finding| finding.message.contains("ambient mode");
         assert_eq!(findings.iter().any(names_mesh), expected, "{findings:?}");
     }

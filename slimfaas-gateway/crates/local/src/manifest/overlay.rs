@@ -32,31 +32,11 @@ pub(super) fn read_all(
         let overlay = read(source, schema, report)?;
         // An empty file is null, but removes nothing.
         if !overlay.is_null() {
-            merge(&mut merged, overlay);
+            // RFC 7396: maps merge, other values replace, and null removes.
+            json_patch::merge(&mut merged, &overlay);
         }
     }
     Ok(merged)
-}
-
-/// Applies a JSON Merge Patch (RFC 7396): maps merge, other values replace, and null removes.
-fn merge(base: &mut Value, overlay: Value) {
-    let Value::Object(changes) = overlay else {
-        *base = overlay;
-        return;
-    };
-
-    let mut entries = match base.take() {
-        Value::Object(entries) => entries,
-        _ => Map::new(),
-    };
-    for (name, change) in changes {
-        if change.is_null() {
-            entries.remove(&name);
-        } else {
-            merge(entries.entry(name).or_insert(Value::Null), change);
-        }
-    }
-    *base = entries.into();
 }
 
 fn read(

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use slimfaas_api::dead_letters::{
     CursorPage, DeadLetterMessage, DeadLetterRequest, DeadLetterSummary, HeaderValues,
 };
+use slimfaas_config::QueueLimits;
 use slimfaas_dispatch::queue::{failure_reason, store_rejection};
 use slimfaas_model::access::credentials::{redact_header, redact_query};
 use slimfaas_model::function::FunctionId;
@@ -21,7 +22,6 @@ use slimfaas_store::{RequestRecord, Store};
 use crate::api::message::parameter;
 use crate::api::queue::views::{body_length, last_response_body, rfc3339};
 use crate::api::queue::{parse_cursor, read};
-use crate::api::state::DeadLetterRetention;
 
 const PAGE_DEFAULT: usize = 100;
 
@@ -36,7 +36,7 @@ const LISTED_BYTES_MAX: usize = 1024;
 pub(super) struct DeadLetterReader {
     pub(super) store: Store,
     pub(super) view: Arc<View>,
-    pub(super) retention: DeadLetterRetention,
+    pub(super) limits: QueueLimits,
     /// Index of the last applied log entry.
     pub(super) revision: u64,
 }
@@ -81,8 +81,8 @@ impl DeadLetterReader {
             count: self.count(function),
             oldest_failed_at: oldest.as_ref().and_then(failed_at),
             newest_failed_at: newest.as_ref().and_then(failed_at),
-            max_age_seconds: self.retention.age_secs,
-            max_length: self.retention.count,
+            max_age_seconds: self.limits.dead_age.as_secs(),
+            max_length: self.limits.function_requests,
             captured_at: rfc3339(clock::unix_millis()),
             revision: self.revision,
         })

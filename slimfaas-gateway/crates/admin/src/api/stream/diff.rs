@@ -1,32 +1,28 @@
 //! Computes the difference between two readings of a sorted list. Pure.
 
-/// An entry of a list that is sorted by its key.
-pub(super) trait Keyed: PartialEq {
-    type Key<'a>: Ord
-    where
-        Self: 'a;
-
-    fn key(&self) -> Self::Key<'_>;
-}
-
-pub(super) struct Diff<'a, T: Keyed> {
+pub(super) struct Diff<'a, T> {
     /// New entries, and those that differ.
     changed: Vec<&'a T>,
     /// Entries that are gone.
     removed: Vec<&'a T>,
 }
 
-impl<'a, T: Keyed> Diff<'a, T> {
-    pub(super) fn between(before: &'a [T], after: &'a [T]) -> Self {
+impl<'a, T: PartialEq> Diff<'a, T> {
+    /// Compares two lists that are sorted by `key`.
+    pub(super) fn between<K: Ord>(
+        before: &'a [T],
+        after: &'a [T],
+        key: impl Fn(&'a T) -> K,
+    ) -> Self {
         let mut changed = Vec::new();
         let mut removed = Vec::new();
         let mut old_entries = before.iter().peekable();
 
         for new in after {
-            while let Some(old) = old_entries.next_if(|old| old.key() < new.key()) {
+            while let Some(old) = old_entries.next_if(|&old| key(old) < key(new)) {
                 removed.push(old);
             }
-            let old = old_entries.next_if(|old| old.key() == new.key());
+            let old = old_entries.next_if(|&old| key(old) == key(new));
             if old != Some(new) {
                 changed.push(new);
             }
@@ -55,14 +51,6 @@ mod tests {
 
     use super::*;
 
-    impl Keyed for (u8, u8) {
-        type Key<'a> = u8;
-
-        fn key(&self) -> u8 {
-            self.0
-        }
-    }
-
     proptest! {
         #[test]
         fn applying_the_difference_gives_the_new_list(
@@ -72,7 +60,7 @@ mod tests {
             let old = Vec::from_iter(before.clone());
             let new = Vec::from_iter(now.clone());
 
-            let diff = Diff::between(&old, &new);
+            let diff = Diff::between(&old, &new, |(key, _)| *key);
 
             prop_assert_eq!(diff.is_empty(), before == now);
             let mut applied = before.clone();

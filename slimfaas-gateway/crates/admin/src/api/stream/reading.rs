@@ -11,7 +11,6 @@ use slimfaas_api::stream::{
 };
 use slimfaas_model::access::caller::Caller;
 use slimfaas_model::access::visibility::Visibility;
-use slimfaas_model::function::FunctionId;
 use slimfaas_model::problem::Problem;
 use slimfaas_model::resources::Resources;
 use slimfaas_proxy::Tenancy;
@@ -20,9 +19,10 @@ use slimfaas_registry::start::StartReceipt;
 use slimfaas_registry::view::Function;
 use slimfaas_scaler::explain::Explanation;
 
-use super::diff::{Diff, Keyed};
+use super::diff::Diff;
 use super::rates::RequestRates;
 use super::settings::{durable_settings, function_settings};
+use super::traffic::edge_key;
 use crate::history::{ReplicaStep, views};
 
 const NO_PAGES: &str = "the dashboard is switched off: SlimFaas__EnableFront is false";
@@ -102,11 +102,13 @@ impl StatusReading {
 
     /// Returns the event for viewers that have `before`; `None` if nothing has changed.
     pub(super) fn changes_since(&self, before: &Self) -> Option<ChangesEvent> {
-        let functions = Diff::between(&before.functions, &self.functions);
-        let groups = Diff::between(&before.groups, &self.groups);
-        let jobs = Diff::between(&before.jobs, &self.jobs);
-        let edges = Diff::between(&before.edges, &self.edges);
-        let gateways = Diff::between(&before.gateways, &self.gateways);
+        let functions = Diff::between(&before.functions, &self.functions, |row| &row.function.id);
+        let groups = Diff::between(&before.groups, &self.groups, |group| {
+            (&group.namespace, &group.name)
+        });
+        let jobs = Diff::between(&before.jobs, &self.jobs, |job| &job.name);
+        let edges = Diff::between(&before.edges, &self.edges, edge_key);
+        let gateways = Diff::between(&before.gateways, &self.gateways, |row| &row.overview.name);
 
         let are_lists_equal = functions.is_empty()
             && groups.is_empty()
@@ -297,45 +299,5 @@ impl GatewayRow {
             status,
             role: self.overview.role,
         }
-    }
-}
-
-impl Keyed for FunctionRow {
-    type Key<'a> = &'a FunctionId;
-
-    fn key(&self) -> &FunctionId {
-        &self.function.id
-    }
-}
-
-impl Keyed for GroupOverview {
-    type Key<'a> = (&'a str, &'a str);
-
-    fn key(&self) -> (&str, &str) {
-        (&self.namespace, &self.name)
-    }
-}
-
-impl Keyed for CallEdge {
-    type Key<'a> = (&'a str, &'a str);
-
-    fn key(&self) -> (&str, &str) {
-        (&self.source, &self.target)
-    }
-}
-
-impl Keyed for GatewayRow {
-    type Key<'a> = &'a str;
-
-    fn key(&self) -> &str {
-        &self.overview.name
-    }
-}
-
-impl Keyed for JobStatus {
-    type Key<'a> = &'a str;
-
-    fn key(&self) -> &str {
-        &self.name
     }
 }

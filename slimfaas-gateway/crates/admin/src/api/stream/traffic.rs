@@ -11,7 +11,6 @@ use slimfaas_platform::clock::{self, Instant, Tick};
 use slimfaas_registry::stats::edges::CallSource;
 use slimfaas_registry::view::{Function, View};
 
-use super::diff::Keyed;
 use super::rates::{RateWindow, RecentCalls, RecentRequests, RequestRates, rounded};
 
 /// The source of an edge whose callers are not workloads of the cluster.
@@ -161,7 +160,7 @@ impl RecentTraffic {
             }
         }
 
-        edges.sort_by(|left, right| left.key().cmp(&right.key()));
+        edges.sort_by(|left, right| edge_key(left).cmp(&edge_key(right)));
         edges
     }
 
@@ -171,6 +170,10 @@ impl RecentTraffic {
             .and_then(|traffic| traffic.callers.get(source).copied())
             .unwrap_or_default()
     }
+}
+
+pub(super) fn edge_key(edge: &CallEdge) -> (&str, &str) {
+    (&edge.source, &edge.target)
 }
 
 fn source_name(source: &CallSource) -> String {

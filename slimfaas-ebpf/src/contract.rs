@@ -700,7 +700,7 @@ impl Counter {
 
 /// The version of the pinned maps' layout. An agent reuses the maps of an earlier one only if they
 /// have the same version.
-pub const MAPS_VERSION: u32 = 3;
+pub const MAPS_VERSION: u32 = 4;
 
 /// The names of the programs in the object file.
 pub mod program_names {

@@ -102,10 +102,7 @@ impl Propagators {
     }
 }
 
-pub(crate) fn read_parent(
-    format: &dyn TextMapPropagator,
-    carrier: &dyn Carrier,
-) -> Option<RemoteParent> {
+fn read_parent(format: &dyn TextMapPropagator, carrier: &dyn Carrier) -> Option<RemoteParent> {
     let context = format.extract_with_context(&Context::new(), &SpanHeaders(carrier));
     let span = context.span();
     let parent = span.span_context();

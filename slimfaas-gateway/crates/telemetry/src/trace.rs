@@ -2,14 +2,14 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use opentelemetry::trace::{SpanContext, SpanKind, TraceFlags, TraceState};
+use opentelemetry::Context;
+use opentelemetry::propagation::{Extractor, Injector, TextMapPropagator as _};
+use opentelemetry::trace::{SpanContext, SpanKind, TraceContextExt as _, TraceFlags, TraceState};
 pub use opentelemetry::trace::{SpanId, TraceId};
 use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::trace::{Sampler as SdkSampler, SamplingDecision, ShouldSample as _};
 use slimfaas_config::otlp::TraceSampler;
 use slimfaas_platform::clock::Tick;
-
-use crate::propagation::read_parent;
 
 /// New traces that are recorded in any case, per second.
 pub(crate) const NEW_PER_SECOND: u32 = 100;
@@ -37,15 +37,32 @@ pub struct TraceContext {
 impl TraceContext {
     /// Reads a `traceparent`.
     pub fn parse(header: &[u8]) -> Option<Self> {
-        let headers = vec![("traceparent".to_owned(), header)];
-        let parent = read_parent(&TraceContextPropagator::new(), &headers)?;
-        Some(parent.context)
+        let header = std::str::from_utf8(header).ok()?;
+        if !has_complete_fields(header) {
+            return None;
+        }
+
+        let context = TraceContextPropagator::new()
+            .extract_with_context(&Context::new(), &Traceparent(header));
+        let span = context.span();
+        let parent = span.span_context();
+        if !parent.is_valid() {
+            return None;
+        }
+
+        Some(Self {
+            trace: parent.trace_id(),
+            span: parent.span_id(),
+            is_sampled: parent.is_sampled(),
+        })
     }
 
     /// Formats the context as the value of a `traceparent` header.
     pub fn header(&self) -> String {
-        let flags = u8::from(self.is_sampled);
-        format!("00-{}-{}-{flags:02x}", self.trace, self.span)
+        let context = Context::new().with_remote_span_context(self.span_context());
+        let mut header = Traceparent(String::new());
+        TraceContextPropagator::new().inject_context(&context, &mut header);
+        header.0
     }
 
     /// Returns the context of another span of the same trace.
@@ -67,6 +84,27 @@ pub(crate) fn has_complete_fields(header: &str) -> bool {
         .take(FIELD_DIGITS.len())
         .map(|field| field.bytes().take_while(u8::is_ascii_hexdigit).count())
         .eq(FIELD_DIGITS)
+}
+
+/// A carrier of `traceparent` alone, since `tracestate` passes through the gateway unchanged.
+struct Traceparent<T>(T);
+
+impl Extractor for Traceparent<&str> {
+    fn get(&self, key: &str) -> Option<&str> {
+        (key == "traceparent").then_some(self.0)
+    }
+
+    fn keys(&self) -> Vec<&str> {
+        vec!["traceparent"]
+    }
+}
+
+impl Injector for Traceparent<String> {
+    fn set(&mut self, key: &str, value: String) {
+        if key == "traceparent" {
+            self.0 = value;
+        }
+    }
 }
 
 /// A rate limiter with fixed windows of one second, shared by threads.

@@ -489,10 +489,13 @@ fn only_the_button_of_its_own_page_wakes_a_group_on_click() -> Result<()> {
 
 #[test]
 fn a_press_neither_overrules_off_nor_replaces_a_hold() -> Result<()> {
-    let never_ready = format!(r#"{} SlimFaas/WaitingPage: "true","#, always("OnClick"));
+    let dir = Scratch::new("press")?;
+    let gate = dir.path().join("gate");
+    let await_gate = format!("until test -e {}; do sleep 0.1; done", gate.display());
+    let with_page = format!(r#"{} SlimFaas/WaitingPage: "true","#, always("OnClick"));
     let gateway = start(&[
         member("web", &always("Off")),
-        function("slow", "exec sleep 600", &never_ready),
+        function("slow", &await_gate, &with_page),
     ])?;
     wait_for(&gateway, "why shop", "Off by its schedule")?;
 
@@ -502,6 +505,9 @@ fn a_press_neither_overrules_off_nor_replaces_a_hold() -> Result<()> {
 
     run(&gateway, "wake slow --for 210m --no-wait")?;
     ensure!(head(&gateway, "slow", PRESS)? == 204);
+
+    // `why` gives the end of a hold once the function is awake.
+    std::fs::write(gate, "")?;
     wait_for(&gateway, "why slow -ojson", "Held awake for another 3 h")
 }
 

@@ -21,15 +21,18 @@ pub(super) struct RestoreArguments {
     /// the options of this process cannot.
     #[arg(long)]
     dropped: bool,
-    /// The gateways' namespace, in the kubeconfig's current context. Without it, their options
+    /// The gateways' namespace, in the cluster of the kubeconfig. Without it, their options
     /// are read from the environment, as in their own pods.
     #[arg(long, value_name = "NAMESPACE", conflicts_with = "dropped")]
     installation: Option<String>,
+    /// The context of the kubeconfig.
+    #[arg(long, requires = "installation")]
+    context: Option<String>,
 }
 
 pub(super) async fn run(arguments: RestoreArguments) -> Result<(), CliFailure> {
     if let Some(namespace) = arguments.installation {
-        return from_outside(namespace).await;
+        return from_outside(arguments.context, namespace).await;
     }
 
     let Loaded { config, .. } = env::from_process().map_err(CliFailure::invalid_config)?;
@@ -53,8 +56,8 @@ pub(super) async fn run(arguments: RestoreArguments) -> Result<(), CliFailure> {
 }
 
 /// Restores with the user's kubeconfig. Unlike a hook, it fails for any namespace that is left.
-async fn from_outside(namespace: String) -> Result<(), CliFailure> {
-    let cluster = RemoteCluster::connect(None, Some(namespace))
+async fn from_outside(context: Option<String>, namespace: String) -> Result<(), CliFailure> {
+    let cluster = RemoteCluster::connect(context, Some(namespace))
         .await
         .context("nothing was restored")?;
 

@@ -62,8 +62,8 @@ async fn read_copy(cluster: &RemoteCluster, obstacle: &str) -> Result<SavingsRep
     let status = with_timeout(api.get(STATUS)).await.ok();
     let json = status.and_then(|status| status.data?.remove(REPORT));
     let json = json.context(format!(
-        "{obstacle}\nThe namespace {namespace} has no copy of the report that you may read. A dry \
-         run writes none; see docs/reference/report.md#access"
+        "the namespace {namespace} has no copy of the report that you may read. A dry run writes \
+         none; see docs/reference/report.md#access\nNo gateway can be asked either: {obstacle}"
     ))?;
 
     let savings: SavingsReport = serde_json::from_str(&json)?;

@@ -124,12 +124,41 @@ fn plugin(arguments: &str) -> Result<String> {
     Ok(String::from_utf8(output.stdout)?)
 }
 
+/// Runs a pod with the label and the options of the gateways of `original`.
+fn run_impostor(tenant: &Fixture, original: &Fixture) -> Result<()> {
+    let pod: Value = original
+        .kubectl(&["get", "pod", "slimfaas-0", "--output=json"])?
+        .parse()?;
+    let gateway = &pod["spec"]["containers"][0];
+
+    // The pod counts as running while one container does, even if the gateway cannot start.
+    let impostor = json!({
+        "apiVersion": "v1", "kind": "Pod",
+        "metadata": {"name": "impostor", "labels": {"app.kubernetes.io/name": "slimfaas"}},
+        "spec": {"restartPolicy": "Never", "terminationGracePeriodSeconds": 1, "containers": [
+            {"name": "gateway", "image": gateway["image"], "command": gateway["command"], "env": gateway["env"]},
+            {"name": "thief", "image": "slimfaas-example:dev"},
+        ]},
+    });
+    tenant.apply(&impostor.to_string())?;
+
+    wait("the impostor runs", TIMEOUT, || {
+        let phase = tenant.kubectl(&[
+            "get",
+            "pod",
+            "impostor",
+            "--output=jsonpath={.status.phase}",
+        ])?;
+        Ok((phase == "Running").then_some(()))
+    })
+}
+
 #[test]
 fn the_plugin_finds_the_installation_of_an_applications_namespace() -> Result<()> {
     let Some(installation) = LabelInstallation::install("plugin", 1)? else {
         return Ok(());
     };
-    let _second = create_namespace("plugin-second")?.with_gateway(&Install::default())?;
+    let second = create_namespace("plugin-second")?.with_gateway(&Install::default())?;
 
     // The gateway's own function has the same name, and no pod that has a log.
     let gateway = &installation.0;
@@ -148,6 +177,20 @@ fn the_plugin_finds_the_installation_of_an_applications_namespace() -> Result<()
     let account = format!("--serviceaccount={}:slimfaas", gateway.namespace);
     shop.kubectl(&["create", "rolebinding", "slimfaas-logs", &role, &account])?;
     wait_status(gateway, &shop, 200)?;
+
+    // The rest holds although the tenant and a neighbour run pods that pose as its gateway.
+    let neighbour = create_namespace("plugin-neighbour")?;
+    for tenant in [&shop, &neighbour] {
+        run_impostor(tenant, gateway)?;
+    }
+    let untested = plugin(&format!("test --namespace {}", neighbour.namespace)).unwrap_err();
+    ensure!(
+        untested.to_string().contains("no cluster-wide role"),
+        "{untested}"
+    );
+
+    // An installation without a ClusterRole is still found in its own namespace.
+    plugin(&format!("status --namespace {}", second.namespace))?;
 
     let status: Vec<Value> = serde_json::from_str(&in_shop("status -o json")?)?;
     ensure!(

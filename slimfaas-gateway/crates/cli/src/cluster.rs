@@ -43,12 +43,14 @@ pub(crate) enum RemoteError {
     Api(String),
     /// The user sees no gateway pod that runs.
     #[error(
-        "found no running gateway for the namespace {0}; run `slimfaas check`, or name the \
-         gateways' namespace if you may not list pods everywhere"
+        "you see no running gateway for the namespace {0}; if you may not list pods everywhere, \
+         name the gateways' namespace, and otherwise run `slimfaas check`"
     )]
     NoGateway(String),
     /// No installation serves the selected namespace.
-    #[error("the gateways in {0} do not serve this namespace; see `slimfaas check`")]
+    #[error(
+        "the gateways in {0} do not serve this namespace, or you may not read it; see `slimfaas check`"
+    )]
     NotServed(String),
     /// The options fit more than one installation.
     #[error("the cluster has several installations ({0}), so select one with --namespace")]
@@ -75,8 +77,8 @@ pub(crate) struct RemoteCluster {
 pub(crate) struct RemoteGateway {
     client: Client,
     pod: Pod,
-    /// The namespace that the user has selected, unless the pod runs in it.
-    pub(crate) scope: Option<String>,
+    /// The namespace that the user has selected.
+    pub(crate) selected: Option<String>,
 }
 
 /// The objects of a cluster that [`manifests`] examines.
@@ -148,21 +150,14 @@ impl RemoteCluster {
             .unwrap_or(self.client.default_namespace())
     }
 
-    /// Finds a running gateway, preferably a ready one: in the selected namespace, or else in the
-    /// installation that serves it.
+    /// Finds a running gateway for the selected namespace, preferably a ready one.
     ///
     /// # Errors
-    /// Fails if there is none, or pods cannot be listed.
+    /// Fails if there is none, several installations fit, or pods cannot be listed.
     pub(crate) async fn gateway(&self) -> Result<RemoteGateway, RemoteError> {
-        let running = ListParams::default()
-            .labels(GATEWAYS)
-            .fields("status.phase=Running");
-        let api = Api::<Pod>::namespaced(self.client.clone(), self.namespace());
-        let mut pods = api.list(&running).await?.items;
-        let mut scope = None;
-        if pods.is_empty() {
-            pods = self.gateways_elsewhere(&running).await?;
-            scope.clone_from(&self.namespace);
+        let pods = self.candidates().await?;
+        if let several @ [_, _, ..] = &namespaces_of(&pods)[..] {
+            return Err(RemoteError::Ambiguous(several.join(", ")));
         }
 
         let ready = pods
@@ -171,36 +166,80 @@ impl RemoteCluster {
         let Some(pod) = ready.or(pods.first()).cloned() else {
             return Err(RemoteError::NoGateway(self.namespace().to_owned()));
         };
+
         Ok(RemoteGateway {
-            client: self.client.clone(),
+            client: self.client(),
             pod,
-            scope,
+            selected: self.namespace.clone(),
         })
     }
 
-    /// Lists the gateways that serve the selected namespace, as far as the user may see them. Fails
-    /// unless they belong to one installation.
-    async fn gateways_elsewhere(&self, running: &ListParams) -> Result<Vec<Pod>, RemoteError> {
-        let listed = Api::<Pod>::all(self.client.clone()).list(running).await;
-        let mut pods = listed.map(|list| list.items).unwrap_or_default();
+    /// Lists the gateways in the namespace, or else those that serve it. Any tenant can run a pod
+    /// that looks like a gateway, so a cluster-wide installation takes precedence over all others.
+    async fn candidates(&self) -> Result<Vec<Pod>, RemoteError> {
+        let running = ListParams::default()
+            .labels(GATEWAYS)
+            .fields("status.phase=Running");
+        let api = Api::<Pod>::namespaced(self.client(), self.namespace());
+        let local = api.list(&running).await?.items;
+        if !local.is_empty() && self.is_cluster_wide(&local[0]).await? {
+            return Ok(local);
+        }
 
-        if let Some(name) = &self.namespace
-            && !pods.is_empty()
-        {
-            let found = Api::<Namespace>::all(self.client()).get_opt(name).await?;
-            let namespace = found.ok_or_else(|| RemoteError::NoNamespace(name.clone()))?;
+        let listed = unless_forbidden(Api::<Pod>::all(self.client()).list(&running).await)?;
+        let visible = listed.map(|list| list.items).unwrap_or_default();
+        let serving = self.serving(&visible).await?;
 
-            let installations = namespaces_of(&pods);
-            pods.retain(|pod| serves(pod, &namespace));
-            if pods.is_empty() {
-                return Err(RemoteError::NotServed(installations.join(", ")));
+        let mut cluster_wide = Vec::new();
+        for installation in serving.chunk_by(|left, right| left.namespace() == right.namespace()) {
+            if self.is_cluster_wide(&installation[0]).await? {
+                cluster_wide.extend_from_slice(installation);
             }
         }
 
-        match &namespaces_of(&pods)[..] {
-            [] | [_] => Ok(pods),
-            several => Err(RemoteError::Ambiguous(several.join(", "))),
+        if !cluster_wide.is_empty() {
+            Ok(cluster_wide)
+        } else if !local.is_empty() {
+            Ok(local)
+        } else if self.namespace.is_none() || visible.is_empty() {
+            Ok(visible)
+        } else if serving.is_empty() {
+            Err(RemoteError::NotServed(namespaces_of(&visible).join(", ")))
+        } else {
+            Ok(serving)
         }
+    }
+
+    /// Returns the `gateways` that claim to serve the namespace, or none if the user may not read it.
+    async fn serving(&self, gateways: &[Pod]) -> Result<Vec<Pod>, RemoteError> {
+        let api = Api::<Namespace>::all(self.client());
+        let found = unless_forbidden(api.get_opt(self.namespace()).await)?;
+        let namespace = match (found, &self.namespace) {
+            (Some(Some(namespace)), _) => namespace,
+            (Some(None), Some(name)) => return Err(RemoteError::NoNamespace(name.clone())),
+            _ => return Ok(Vec::new()),
+        };
+
+        let serving = gateways.iter().filter(|pod| serves(pod, &namespace));
+        Ok(serving.cloned().collect())
+    }
+
+    /// Returns whether a gateway may scale workloads everywhere, which no tenant can grant.
+    /// Returns `false` if the user may not ask that.
+    pub(crate) async fn is_cluster_wide(&self, pod: &Pod) -> Result<bool, RemoteError> {
+        let namespace = pod.namespace().unwrap_or_default();
+        let spec = pod.spec.clone().unwrap_or_default();
+        let account = spec.service_account_name.unwrap_or_default();
+        let access = ResourceAttributes {
+            verb: Some("patch".to_owned()),
+            group: Some("apps".to_owned()),
+            resource: Some("deployments".to_owned()),
+            subresource: Some("scale".to_owned()),
+            ..ResourceAttributes::default()
+        };
+
+        let review = rbac::review_access(self.client(), &namespace, &account, access);
+        Ok(unless_forbidden(review.await)?.flatten() == Some(true))
     }
 
     /// Lists what [`manifests`] examines: in the selected namespace, or else in all that

@@ -101,6 +101,12 @@ async fn connect(arguments: &TestArguments) -> Result<Testbed> {
     let client = cluster.client();
     let gateway = cluster.gateway().await?;
     let environment = discovery::discover(&client, gateway.pod(), &arguments.selection).await?;
+    // The test runs the pod's image, so it must not be a tenant's.
+    ensure!(
+        cluster.is_cluster_wide(gateway.pod()).await?,
+        "the gateway in {} has no cluster-wide role, or you may not create SubjectAccessReviews",
+        gateway.namespace()
+    );
 
     let token_file = arguments.token_file.as_deref();
     let gateway = GatewayConnection::forward(gateway, "http", token_file).await?;

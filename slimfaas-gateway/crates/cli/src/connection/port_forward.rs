@@ -50,11 +50,13 @@ impl GatewayConnection {
         port_name: &'static str,
         token_file: Option<&Path>,
     ) -> Result<Self> {
-        let name = format!("the namespace {}", gateway.namespace());
-        let scope = gateway.scope.clone();
+        let home = gateway.namespace();
+        let name = format!("the namespace {home}");
+        let scope = gateway.selected.clone().filter(|name| *name != home);
+
         // Any tenant can run a pod that claims to be the gateway of a namespace.
         ensure!(
-            token_file.is_none() || scope.is_none(),
+            token_file.is_none() || gateway.selected == Some(home),
             "with --token-file, --namespace must name the namespace in which the gateways run"
         );
 

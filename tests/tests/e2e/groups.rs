@@ -152,11 +152,17 @@ fn sleep_respects_work_and_consent() -> Result<()> {
             .copies(abilities::LIMITS.len()),
         GroupScenario::new("selection", selection::a_label_is_enough_to_sleep),
         GroupScenario::new("tabs", tabs::only_the_button_wakes_the_group),
-        GroupScenario::new(mornings::NAME, mornings::sleeps)
-            .then_alone(mornings::groups_start_in_turns)
-            .copies(5),
     ];
     scenario::run("work", &LONG_WAKE_TIMEOUT, &scenarios)
+}
+
+/// Beside the pods of other scenarios, these would fail their liveness probes at their first start.
+#[test]
+fn groups_with_one_schedule_start_in_turns() -> Result<()> {
+    let morning = GroupScenario::new(mornings::NAME, mornings::sleeps)
+        .then_alone(mornings::groups_start_in_turns)
+        .copies(5);
+    scenario::run("turns", &LONG_WAKE_TIMEOUT, &[morning])
 }
 
 #[test]

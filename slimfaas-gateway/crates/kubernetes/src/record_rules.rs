@@ -1,8 +1,9 @@
 //! The rules for the record of a workload or a CronJob: what it means, and when it changes. Pure.
 //!
 //! - A sleep is recorded before the stop, which applies only to the recorded generation.
-//! - The record holds until the object is up again, or its owner declares the sleeping value.
-//! - A GitOps tool declares nothing by one write, so there the record also outlasts the wake.
+//! - The sleep holds until the object is up again, or its owner declares the sleeping value.
+//! - A GitOps tool declares nothing by one write, so there the sleep also outlasts the wake.
+//! - A zero that kubectl declares during a wake counts as if it had arrived before.
 
 use slimfaas_kube_objects::kinds::{SleepKind, StopMethod};
 use slimfaas_kube_objects::object::Uid;
@@ -97,7 +98,7 @@ impl SleepObject {
             None => false,
         };
         let is_newly_applied =
-            applied == Some(self.replicas) && (applied != sleep.applied || is_successor);
+            applied == Some(self.replicas) && (applied != record.applied || is_successor);
 
         if self.replicas <= sleep.to && (is_owned || is_newly_applied) {
             None
@@ -116,6 +117,29 @@ impl SleepObject {
         })
     }
 
+    /// Returns whether a wake has overtaken a client-side `kubectl apply` that newly declares zero.
+    /// kubectl has read the zero of the sleep, and so has left the field out of its patch.
+    pub(crate) fn has_unsent_zero(&self) -> bool {
+        let Some(record) = &self.record else {
+            return false;
+        };
+
+        // A client that has started the object since then would own the field.
+        let only_in_manifest = Declarations::Explicit {
+            owned: None,
+            applied: Some(0),
+        };
+        let is_new = *record.uid == *self.uid && record.applied != Some(0);
+        self.replicas > 0 && self.declarations == only_in_manifest && is_new
+    }
+
+    fn applied(&self) -> Option<u32> {
+        match self.declarations {
+            Declarations::Explicit { applied, .. } => applied,
+            Declarations::MayEcho => None,
+        }
+    }
+
     /// Returns the value that a start gives back to an operator's resource.
     pub(crate) fn former_value(&self) -> Option<&FieldValue> {
         self.record.as_ref()?.former.as_ref()
@@ -123,18 +147,12 @@ impl SleepObject {
 
     /// Describes a scale-down of this version at `now`, in Unix seconds.
     pub(crate) fn sleep_to(&self, replicas: u32, now: i64) -> SleepRecord {
-        let applied = match self.declarations {
-            Declarations::Explicit { applied, .. } => applied,
-            Declarations::MayEcho => None,
-        };
-
         SleepRecord {
             from: self.replicas,
             to: replicas,
             since: now,
             forced: None,
             generation: self.generation,
-            applied,
         }
     }
 
@@ -145,14 +163,39 @@ impl SleepObject {
         template: Option<TemplateRecord>,
         sleep: SleepRecord,
     ) -> ObjectRecord {
+        // An unsent zero stays new, so that this stop counts as the owner's.
+        let applied = if self.has_unsent_zero() {
+            None
+        } else {
+            self.applied()
+        };
+
         ObjectRecord {
             gateway: gateway.to_owned(),
             uid: self.uid.to_string(),
             template,
             sleep: Some(sleep),
             former: self.value.clone(),
+            applied,
             stop_undone: self.record.as_ref().is_some_and(|old| old.stop_undone),
         }
+    }
+
+    /// Brings the `record` of an object that does not sleep up to date.
+    fn note_awake(&self, record: &mut ObjectRecord, echo: Echo) {
+        record.uid = self.uid.to_string();
+        record.applied = self.applied();
+        if echo == Echo::RuledOut {
+            record.sleep = None;
+            record.former = None;
+        }
+    }
+
+    fn write_if_changed(&self, record: ObjectRecord) -> Option<RecordAction> {
+        if self.record.as_ref() == Some(&record) {
+            return None;
+        }
+        Some(RecordAction::Write(record))
     }
 
     /// Returns whether the object was at zero before the recorded stop, which would have raised its
@@ -184,6 +227,19 @@ impl SleepObject {
             _ => Some(RecordAction::Remove),
         }
     }
+
+    /// Like [`Self::decide_restore`], for a CronJob or an autoscaler that stays in its group. It
+    /// keeps a record while it runs, as a member does, for [`Self::has_unsent_zero`].
+    pub(crate) fn decide_resume(&self, gateway: &str, echo: Echo) -> Option<RecordAction> {
+        let action = self.decide_restore(gateway, echo)?;
+        if action != RecordAction::Remove || self.replicas == 0 {
+            return Some(action);
+        }
+
+        let mut record = self.record.clone()?;
+        self.note_awake(&mut record, echo);
+        self.write_if_changed(record)
+    }
 }
 
 /// Returns the recorded sleep, unless it has not begun or has ended.
@@ -214,13 +270,17 @@ pub(crate) enum OwnerStop {
     Confirmed,
 }
 
-/// Returns whether the workload is a member that no gateway has scaled to zero.
-pub(crate) fn owner_stop(workload: &Workload, spec: &FunctionSpec) -> Option<OwnerStop> {
+/// Returns whether a gateway starts the workload even if its owner has scaled it to zero.
+pub(crate) fn starts_without_record(workload: &Workload, spec: &FunctionSpec) -> bool {
     let asks_for_replicas = spec.has_routes || spec.sets_replicas_at_start || spec.replicas_min > 0;
     // Only a record says which value starts an operator's resource.
-    let starts_without_record = asks_for_replicas && workload.operator.is_none();
+    asks_for_replicas && workload.operator.is_none()
+}
+
+/// Returns whether the workload is a member that no gateway has scaled to zero.
+pub(crate) fn owner_stop(workload: &Workload, spec: &FunctionSpec) -> Option<OwnerStop> {
     if workload.replicas_requested > 0
-        || starts_without_record
+        || starts_without_record(workload, spec)
         || current_sleep(workload, spec).is_some()
     {
         return None;
@@ -276,13 +336,10 @@ pub(crate) fn decide_update(
         None => {}
     }
 
+    let object = SleepObject::of_workload(workload);
     let mut record = workload.record.clone().unwrap_or_else(|| ObjectRecord {
         gateway: gateway.to_owned(),
-        uid: workload.recorded_uid().to_string(),
-        template: None,
-        sleep: None,
-        former: None,
-        stop_undone: false,
+        ..ObjectRecord::default()
     });
 
     if let Some(sleep) = current_sleep(workload, spec) {
@@ -290,18 +347,10 @@ pub(crate) fn decide_update(
         let to = sleep.to.max(workload.replicas_requested);
         record.sleep = Some(SleepRecord { to, ..sleep });
     } else {
-        record.uid = workload.recorded_uid().to_string();
-        if echo == Echo::RuledOut {
-            record.sleep = None;
-            record.former = None;
-        }
+        object.note_awake(&mut record, echo);
     }
     record.template = Some(rollout_rules::known_templates(workload));
-
-    if workload.record.as_ref() == Some(&record) {
-        return None;
-    }
-    Some(RecordAction::Write(record))
+    object.write_if_changed(record)
 }
 
 #[cfg(test)]
@@ -401,6 +450,51 @@ mod tests {
         workload.replicas_requested = 0;
 
         assert!(current_sleep(&workload, &member()).is_some());
+    }
+
+    /// Returns a member that has woken, and whose manifest has then changed from `former` to zero.
+    fn woken_before_zero(former: Option<u32>, owned: Option<OwnedReplicas>) -> Workload {
+        let mut workload = after_sleep("v1", 3);
+        workload.declarations = Declarations::Explicit {
+            owned: None,
+            applied: former,
+        };
+        workload.record = update(&workload, &member(), Echo::RuledOut);
+        workload.declarations = Declarations::Explicit {
+            owned,
+            applied: Some(0),
+        };
+        workload
+    }
+
+    #[test]
+    fn a_zero_is_unsent_if_it_is_new_and_only_a_gateway_has_started_the_object() {
+        for (uid, former, owned, expected) in [
+            ("u", Some(3), None, true),
+            ("u", None, None, true),
+            ("u", Some(0), None, false),
+            ("u", Some(3), Some(ByUpdate(3)), false),
+            ("successor", Some(3), None, false),
+        ] {
+            let mut object = SleepObject::of_workload(&woken_before_zero(former, owned));
+            object.uid = uid.into();
+
+            assert_eq!(
+                object.has_unsent_zero(),
+                expected,
+                "{uid} {former:?} {owned:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_stop_after_an_unsent_zero_is_the_owners() {
+        let mut workload = woken_before_zero(Some(3), None);
+        workload.record = Some(stop(&workload, 0));
+        assert!(SleepObject::of_workload(&workload).has_unsent_zero());
+
+        workload.replicas_requested = 0;
+        assert_eq!(owner_stop(&workload, &member()), Some(OwnerStop::Suspected));
     }
 
     #[test]

@@ -31,5 +31,6 @@ pub use self::dry_run::{MeasuredSleep, measure_sleep};
 pub use self::invariants::SleepViolation;
 pub use self::limits::ClusterLimit;
 pub use self::planted::SleepBug;
+pub use self::run::overtaken_apply::overtake_apply;
 pub use self::run::{SleepOutcome, run};
 pub use self::situation::GroupSituation;

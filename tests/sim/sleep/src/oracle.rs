@@ -36,6 +36,10 @@ pub(crate) struct SleepOracle {
     last_running: BTreeMap<Component, u64>,
     /// The components for which the owner has last written zero.
     declared_zero: BTreeSet<Component>,
+    /// The components whose zero a wake has overtaken, so that a gateway has to send it.
+    unsent_zeros: BTreeSet<Component>,
+    /// The group or the gateway is being removed.
+    is_leaving: bool,
     /// Replicas that a component may have instead of the declared ones.
     excused_replicas: BTreeMap<Component, u64>,
     /// The components whose last start came from the owner, while old pods were left.
@@ -57,6 +61,8 @@ impl SleepOracle {
             tool,
             last_running: BTreeMap::new(),
             declared_zero: BTreeSet::new(),
+            unsent_zeros: BTreeSet::new(),
+            is_leaving: false,
             excused_replicas: BTreeMap::new(),
             started_over_old_pods: BTreeSet::new(),
             drained_at: BTreeMap::new(),
@@ -94,10 +100,12 @@ impl SleepOracle {
                 (DeployTool::ArgoCd(_, ArgoSetting::Echoes), _) => self.observe_echo(write, time),
                 // Argo CD repeats its wish, and so needs no excuse.
                 (DeployTool::ArgoCd(..), _) | (_, None) => {}
+                (_, Some(0)) if write.replicas_after() > 0 => self.observe_unsent_zero(write, time),
                 (_, Some(0)) => self.observe_zero(write, cluster, time),
                 (_, Some(replicas)) => {
                     self.last_running.insert(write.component, replicas);
                     self.declared_zero.remove(&write.component);
+                    self.unsent_zeros.remove(&write.component);
                     self.excused_replicas.remove(&write.component);
                 }
             }
@@ -177,6 +185,43 @@ impl SleepOracle {
         }
     }
 
+    /// A zero that kubectl has left out of its patch shows only if it is new in the manifest.
+    fn observe_unsent_zero(&mut self, write: &ComponentWrite, time: &mut Timeline) {
+        let component = write.component;
+        self.declared_zero.insert(component);
+
+        if declares_zero(component, &write.before) {
+            time.count("excused: invisible zeros");
+            self.excused_replicas
+                .insert(component, write.replicas_after());
+            return;
+        }
+
+        time.count("unsent zeros");
+        self.unsent_zeros.insert(component);
+        if self.is_leaving {
+            self.excused_replicas
+                .insert(component, write.replicas_after());
+        } else {
+            self.excused_replicas.remove(&component);
+        }
+    }
+
+    /// A gateway stops nothing that has left its group, not even for the owner.
+    pub(crate) fn observe_removal(&mut self, cluster: &SimulatedCluster) {
+        self.is_leaving = true;
+        for &component in &self.unsent_zeros {
+            self.excused_replicas
+                .entry(component)
+                .or_insert(cluster.replicas(component));
+        }
+    }
+
+    /// Returns whether a gateway's stop of the component only sends the owner's zero.
+    pub(crate) fn is_stop_declared(&self, component: Component) -> bool {
+        self.unsent_zeros.contains(&component)
+    }
+
     /// After an uninstallation, nothing is left that could undo the echo of an earlier sync.
     fn observe_echo(&mut self, write: &ComponentWrite, time: &mut Timeline) {
         if write.replicas_after() >= write.replicas_before() {
@@ -211,7 +256,10 @@ impl SleepOracle {
         let ends_drain = drained_at.is_some_and(|at| stop.sent_at < at + DRAIN_TO_STOP);
         let prevents_overlap =
             stop.component == Component::Cache && self.excuses_overlap(stop.component);
-        stop.sent_at < in_use_since + NOTICE_TIME || ends_drain || prevents_overlap
+        stop.sent_at < in_use_since + NOTICE_TIME
+            || ends_drain
+            || prevents_overlap
+            || self.is_stop_declared(stop.component)
     }
 
     /// Work is noticed like a call, but only in a pod that the gateway knows.

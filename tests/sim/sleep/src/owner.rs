@@ -303,6 +303,18 @@ impl ApplicationOwner {
         }
     }
 
+    /// Begins a client-side apply that stops every component but `web` and an autoscaled worker.
+    pub(crate) fn apply_zeros(&mut self, cluster: &SimulatedCluster, time: &mut Timeline) {
+        let has_scaler = self.declared.contains_key(&Component::Scaler);
+        for (&component, state) in &mut self.declared {
+            let is_autoscaled = component == Component::Worker && has_scaler;
+            if component != Component::Web && !is_autoscaled {
+                state.field = Some(0);
+            }
+        }
+        self.queue_in_style(WriteStyle::ClientSide, self.components(), cluster, time);
+    }
+
     /// Releases a working version of each broken component.
     pub(crate) fn repair(&mut self, cluster: &SimulatedCluster, time: &mut Timeline) {
         let mut repaired = Vec::new();
@@ -363,14 +375,24 @@ impl ApplicationOwner {
         }
     }
 
-    /// Reads the objects now, and writes them later in a random order.
     fn queue_manifests(
         &mut self,
-        mut components: Vec<Component>,
+        components: Vec<Component>,
         cluster: &SimulatedCluster,
         time: &mut Timeline,
     ) {
         let style = self.tool.choose_style(time);
+        self.queue_in_style(style, components, cluster, time);
+    }
+
+    /// Reads the objects now, and writes them later in a random order.
+    fn queue_in_style(
+        &mut self,
+        style: WriteStyle,
+        mut components: Vec<Component>,
+        cluster: &SimulatedCluster,
+        time: &mut Timeline,
+    ) {
         while !components.is_empty() {
             let component = components.swap_remove(time.index_below(components.len()));
             let mut state = self.declared[&component].clone();
@@ -380,8 +402,15 @@ impl ApplicationOwner {
             if self.tool.echoes() {
                 state.field = Some(cluster.replicas(component));
             }
-            self.queue
-                .push_back((client, self.tool.request(style, component, &state)));
+
+            // kubectl leaves out a zero that it has read, although a wake may come before its patch.
+            let mut request = self.tool.request(style, component, &state);
+            let sends_differences =
+                self.tool == DeployTool::Kubectl && style == WriteStyle::ClientSide;
+            if sends_differences && state.field == Some(0) && cluster.replicas(component) == 0 {
+                set_field(&mut request.body, component.field(), &Value::Null);
+            }
+            self.queue.push_back((client, request));
         }
     }
 

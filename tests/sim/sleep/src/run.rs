@@ -3,6 +3,7 @@
 //! of the `situations`.
 
 mod limited;
+pub(crate) mod overtaken_apply;
 mod situations;
 
 use std::collections::BTreeMap;

@@ -216,7 +216,9 @@ impl SleepWorld {
         }
 
         for write in std::mem::take(&mut self.cluster.writes) {
-            consent::check(&write, &self.owner)?;
+            if !self.oracle.is_stop_declared(write.component) {
+                consent::check(&write, &self.owner)?;
+            }
             missed_runs::check(&write, &self.oracle, &self.time)?;
             self.oracle
                 .observe_write(&write, &self.cluster, &mut self.time);
@@ -346,6 +348,8 @@ impl SleepWorld {
 
     pub(crate) fn remove(&mut self, removal: Removal) {
         self.time.note(format_args!("removal: {removal:?}"));
+        self.oracle.observe_removal(&self.cluster);
+
         let metadata = match removal {
             Removal::GroupAnnotation => json!({"annotations": {GROUP_ANNOTATION: null}}),
             Removal::NamespaceLabel => json!({"labels": {NAMESPACE_LABEL: null}}),

@@ -1,7 +1,11 @@
 //! The simulation finds planted bugs, and a seed reproduces its run.
 
+use std::collections::BTreeSet;
+
 use slimfaas_model::scaling::group::RunMode;
-use slimfaas_sleep_sim::{ClusterLimit, GroupSituation, SleepBug, measure_sleep, run};
+use slimfaas_sleep_sim::{
+    ClusterLimit, GroupSituation, SleepBug, measure_sleep, overtake_apply, run,
+};
 
 /// Maximum number of seeds per bug; the search stops at the first violation.
 const SEEDS: u64 = 200;
@@ -147,6 +151,22 @@ fn a_schedule_and_a_person_stop_and_start_a_group_on_every_cluster() {
             .expect("a seed with this limit");
         assert_eq!(outcome.violation, None, "seed {seed}: {limit:?}");
     }
+}
+
+#[test]
+fn a_wake_does_not_override_the_zeros_of_an_apply_that_it_overtakes() {
+    let mut overtaken = BTreeSet::new();
+    for seed in 1..=SEEDS {
+        match overtake_apply(seed) {
+            Ok(names) => overtaken.extend(names),
+            Err(violation) => panic!("seed {seed}: {violation:?}"),
+        }
+    }
+
+    let all = [
+        "broker", "cache", "cluster", "database", "report", "scaler", "worker",
+    ];
+    assert_eq!(overtaken, all.into());
 }
 
 #[test]

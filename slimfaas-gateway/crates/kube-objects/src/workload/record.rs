@@ -37,7 +37,7 @@ pub struct NamespaceRecords {
 }
 
 /// The record of one workload or CronJob.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ObjectRecord {
     /// Namespace of the gateways that are responsible for restoring the object.
@@ -53,6 +53,10 @@ pub struct ObjectRecord {
     /// The value that this sleep has replaced in an operator's resource, if the field had one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub former: Option<FieldValue>,
+    /// The replicas in the manifest of the last client-side `kubectl apply` that has taken effect.
+    /// Another value in the object's manifest is newly declared.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub applied: Option<u32>,
     /// Another client has undone a stop, which put the workload's claim at risk.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stop_undone: bool,
@@ -101,9 +105,6 @@ pub struct SleepRecord {
     pub forced: Option<ForcedStop>,
     /// The only generation of the object to which the scale-down can apply.
     pub generation: Option<i64>,
-    /// The replicas in the manifest of the last `kubectl apply` before the scale-down.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub applied: Option<u32>,
 }
 
 impl NamespaceRecords {

@@ -108,7 +108,7 @@ pub(crate) enum CronJobAction {
     Suspend,
     /// Sets `status.lastScheduleTime` to these Unix seconds, and resumes the CronJob.
     SkipAndResume(i64),
-    /// Resumes the CronJob, or removes its record.
+    /// Resumes the CronJob, or changes its record.
     Restore(RecordAction),
     /// Removes the gateway from `managedFields`.
     Disown,
@@ -253,21 +253,28 @@ impl CronJobFacts {
         let may_run = self.may_run(group)?;
 
         let state = &self.state;
-        if !may_run && state.replicas > 0 {
+        let is_in_group = matches!(group, CronJobGroup::InPhase(..));
+        let must_stop = !may_run || (is_in_group && state.has_unsent_zero());
+        if must_stop && state.replicas > 0 {
             return Some(CronJobAction::Suspend);
         }
         if state.is_stop_pending(now) {
             return None;
         }
 
-        match state.decide_restore(gateway, echo)? {
-            action @ RecordAction::Restore(_) if may_run => {
+        let action = if is_in_group {
+            state.decide_resume(gateway, echo)?
+        } else {
+            state.decide_restore(gateway, echo)?
+        };
+        match action {
+            RecordAction::Restore(_) if may_run => {
                 let skipped = self.timing.skip_until(self.missed_until(group, now));
                 Some(skipped.map_or(CronJobAction::Restore(action), CronJobAction::SkipAndResume))
             }
             _ if self.has_own_fields => Some(CronJobAction::Disown),
             RecordAction::Restore(_) => None,
-            action => Some(CronJobAction::Restore(action)),
+            _ => Some(CronJobAction::Restore(action)),
         }
     }
 }
@@ -336,7 +343,7 @@ mod tests {
                 InPhase(Awake, Distant),
                 RESUME,
             ),
-            (false, "own", "", InPhase(Awake, Distant), FORGET),
+            (false, "own", "", CronJobGroup::None, FORGET),
             (
                 false,
                 "own",
@@ -349,6 +356,30 @@ mod tests {
                 cron_job(suspend, gateway, manager).decide(group, "own", Echo::RuledOut, 0);
             assert_eq!(action, expected, "{suspend} {gateway} {manager} {group:?}");
         }
+    }
+
+    #[test]
+    fn suspends_again_if_a_wake_has_overtaken_the_owners_suspension() {
+        let decide = |facts: &CronJobFacts, group| facts.decide(group, "own", Echo::RuledOut, 0);
+        let awake = InPhase(Awake, Distant);
+
+        let mut facts = cron_job(false, "own", "");
+        let Some(Restore(RecordAction::Write(record))) = decide(&facts, awake) else {
+            panic!("a resumed CronJob keeps a record");
+        };
+        assert_eq!(record.sleep, None);
+        facts.state.record = Some(record);
+        assert_eq!(decide(&facts, awake), None);
+
+        facts.state.declarations = Declarations::Explicit {
+            owned: None,
+            applied: Some(0),
+        };
+        assert_eq!(decide(&facts, awake), Some(Suspend));
+        assert_eq!(
+            decide(&facts, CronJobGroup::None),
+            Some(Restore(RecordAction::Remove))
+        );
     }
 
     #[test]

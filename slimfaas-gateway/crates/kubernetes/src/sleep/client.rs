@@ -231,7 +231,7 @@ impl SleepClient {
         self.start(object, 1, Overlap::Allowed).await
     }
 
-    /// Suspends a CronJob or an autoscaler.
+    /// Suspends a CronJob or an autoscaler, or stops a member for its owner.
     pub(super) async fn suspend(
         &self,
         object: &SleepObject,

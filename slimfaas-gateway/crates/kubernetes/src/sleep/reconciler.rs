@@ -486,13 +486,22 @@ impl SleepReconciler {
         if goal == Some(AutoscalerGoal::Paused) && object.replicas > 0 {
             return Some(SleepWrite::Suspend(object));
         }
+
+        let is_dry = index.namespaces.is_dry(&workload.id.namespace);
+        let follows_owner = match spec {
+            Some(spec) => !record_rules::starts_without_record(workload, spec),
+            None => goal.is_some(),
+        };
+        if object.has_unsent_zero() && follows_owner && !is_dry {
+            return Some(SleepWrite::Suspend(object));
+        }
         if object.is_stop_pending(now) {
             return None;
         }
 
         let gateway = &self.kube.options.namespace;
         let overlap = Overlap::of(workload, &index.claims);
-        if index.namespaces.is_dry(&workload.id.namespace) {
+        if is_dry {
             let action = object.decide_restore(gateway, echo)?;
             return Some(SleepWrite::of(object, action, overlap));
         }
@@ -512,6 +521,7 @@ impl SleepReconciler {
 
         let action = match spec {
             Some(spec) => record_rules::decide_update(workload, spec, gateway, echo),
+            None if goal.is_some() => object.decide_resume(gateway, echo),
             None if index.knows(&workload.id.namespace) => object.decide_restore(gateway, echo),
             None => None,
         };

@@ -30,6 +30,7 @@ fn record() -> ObjectRecord {
         template: None,
         sleep: None,
         former: None,
+        applied: None,
         stop_undone: false,
     }
 }

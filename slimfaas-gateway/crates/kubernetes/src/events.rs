@@ -4,17 +4,17 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::ObjectReference;
-use kube::Client;
 use kube::runtime::events::{Event, EventType, Recorder, Reporter};
 use parking_lot::Mutex;
 use slimfaas_config::plural::counted;
 use slimfaas_kube_objects::api::discarding_responses;
-use slimfaas_kube_objects::rbac::MissingPermissions;
 use slimfaas_model::failure::StartFailure;
 use slimfaas_model::problem::Problem;
 use slimfaas_model::share::{Headroom, Share};
 use slimfaas_platform::drain;
 use tokio::sync::Notify;
+
+use crate::state::KubeOrchestrator;
 
 /// Maximum number of queued Events; more are dropped, since they are only informational.
 /// One namespace gets at most half.
@@ -27,19 +27,19 @@ const NOTE_MAX: usize = 1000;
 const ACTION_MAX: usize = 120;
 
 /// Queues Events without waiting.
-#[derive(Clone)]
-pub(crate) struct EventSender(Arc<WaitingEvents>);
-
-pub(crate) struct EventQueue(Arc<WaitingEvents>);
-
 #[derive(Default)]
-struct WaitingEvents {
+pub(crate) struct EventQueue {
     /// The Events of each namespace that has any, in the order of the namespaces' turns.
     queues: Mutex<VecDeque<VecDeque<QueuedEvent>>>,
     added: Notify,
 }
 
-impl WaitingEvents {
+struct QueuedEvent {
+    about: ObjectReference,
+    event: Event,
+}
+
+impl EventQueue {
     fn push(&self, event: QueuedEvent) {
         let namespace = &event.about.namespace;
         let mut queues = self.queues.lock();
@@ -83,19 +83,7 @@ impl WaitingEvents {
             self.added.notified().await;
         }
     }
-}
 
-pub(crate) struct QueuedEvent {
-    about: ObjectReference,
-    event: Event,
-}
-
-pub(crate) fn channel() -> (EventSender, EventQueue) {
-    let waiting = Arc::default();
-    (EventSender(Arc::clone(&waiting)), EventQueue(waiting))
-}
-
-impl EventSender {
     pub(crate) fn scaled(&self, about: ObjectReference, from: u32, to: u32, why: &str) {
         let reason = if to > from { "ScaledUp" } else { "ScaledDown" };
         let note = format!("from {from} to {}: {why}", counted(to, "replica"));
@@ -196,24 +184,18 @@ impl EventSender {
             secondary: None,
         };
 
-        self.0.push(QueuedEvent { about, event });
+        self.push(QueuedEvent { about, event });
     }
 }
 
-impl EventQueue {
-    /// Publishes queued Events until the drain, with this gateway's `pod_name` as their reporter.
-    /// Drops the Events of each namespace that `is_dry`.
-    pub(crate) async fn run(
-        self,
-        client: Client,
-        pod_name: String,
-        permissions: MissingPermissions,
-        is_dry: impl Fn(&str) -> bool,
-        mut end: drain::Watch,
-    ) {
+impl KubeOrchestrator {
+    /// Publishes queued Events until the drain, with this gateway's pod as their reporter. Drops
+    /// the Events of each namespace that is in a dry run.
+    pub(crate) async fn publish_events(self: Arc<Self>, mut end: drain::Watch) {
+        let client = self.clients.background.clone();
         let reporter = Reporter {
             controller: "slimfaas".to_owned(),
-            instance: Some(pod_name),
+            instance: Some(self.options.pod_name.clone()),
         };
         let recorder = Recorder::new(discarding_responses(client), reporter);
 
@@ -221,16 +203,17 @@ impl EventQueue {
             let QueuedEvent { about, event } = tokio::select! {
                 biased;
                 () = end.signaled() => return,
-                next = self.0.next() => next,
+                next = self.events.next() => next,
             };
-            if about.namespace.as_deref().is_some_and(&is_dry) {
+            let namespace = about.namespace.as_deref();
+            if namespace.is_some_and(|name| self.index().namespaces.is_dry(name)) {
                 continue;
             }
 
             // Events are informational, so a failure is logged and not retried. An RBAC denial has
             // a separate log line, which names the missing rule.
             if let Err(error) = recorder.publish(&event, &about).await
-                && !permissions.report_if_denied(&error)
+                && !self.permissions.report_if_denied(&error)
             {
                 tracing::warn!(
                     %error,
@@ -264,16 +247,16 @@ mod tests {
 
     #[test]
     fn a_flood_neither_displaces_nor_delays_the_event_of_another_namespace() {
-        let (sender, queue) = channel();
+        let queue = EventQueue::default();
         for namespace in std::iter::repeat_n("flood", 1000).chain(["shop"]) {
             let about = ObjectReference {
                 namespace: Some(namespace.to_owned()),
                 ..ObjectReference::default()
             };
-            sender.attention(about, "text");
+            queue.attention(about, "text");
         }
 
-        let sent: Vec<_> = std::iter::from_fn(|| queue.0.pop()?.about.namespace).collect();
+        let sent: Vec<_> = std::iter::from_fn(|| queue.pop()?.about.namespace).collect();
 
         assert_eq!(sent[..3], ["flood", "shop", "flood"]);
         assert_eq!(sent.len(), 257);

@@ -190,15 +190,15 @@ impl Orchestrator for KubeOrchestrator {
 
     fn report_protection(&self, function: &FunctionId, is_guarded: bool, text: &str) {
         match self.reference_to(function) {
-            Some(about) if is_guarded => self.event_sender.protected(about, text),
-            Some(about) => self.event_sender.unprotected(about, text),
+            Some(about) if is_guarded => self.events.protected(about, text),
+            Some(about) => self.events.unprotected(about, text),
             None => {}
         }
     }
 
     fn report_attention(&self, function: &FunctionId, text: &str) {
         if let Some(about) = self.reference_to(function) {
-            self.event_sender.attention(about, text);
+            self.events.attention(about, text);
         }
     }
 }

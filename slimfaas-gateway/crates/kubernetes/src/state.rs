@@ -30,8 +30,7 @@ use tokio::sync::watch;
 
 use self::switch_inbox::SwitchInbox;
 use crate::consent::NamespaceConsent;
-use crate::events;
-use crate::events::{EventQueue, EventSender};
+use crate::events::EventQueue;
 use crate::gateways::own_pod;
 use crate::gateways::own_pod::OwnPod;
 use crate::gateways::secrets::{GatewaySecret, SharedSecret};
@@ -101,7 +100,7 @@ pub struct KubeOrchestrator {
     pub(crate) permissions: MissingPermissions,
     /// Number of failed lists and watches of pods and built-in workloads.
     pub(crate) watch_failures: Arc<AtomicU64>,
-    pub(crate) event_sender: EventSender,
+    pub(crate) events: EventQueue,
     pub(crate) jobs: KubeJobs,
     pub(crate) switches: SwitchInbox,
     pub(crate) records: Arc<RecordStore>,
@@ -118,7 +117,6 @@ pub struct KubeOrchestrator {
     pub(crate) lease_expiry: watch::Sender<Option<Instant>>,
 
     // The worker takes these when it starts their tasks.
-    pub(crate) event_queue: Mutex<Option<EventQueue>>,
     pub(crate) shared_secrets: Mutex<Vec<SharedSecret>>,
 
     // The methods that subscribe to these channels describe them.
@@ -146,8 +144,6 @@ impl KubeOrchestrator {
 
     /// Creates an orchestrator that reaches the API server through `clients`.
     pub fn new(clients: ApiClients, options: KubeOptions, registry: Arc<Registry>) -> Arc<Self> {
-        let (event_sender, event_queue) = events::channel();
-
         let label = options.namespace_label.clone();
         let namespaces = NamespaceSelection {
             policy: options.namespace_policy.clone(),
@@ -167,7 +163,7 @@ impl KubeOrchestrator {
             registry,
             permissions: MissingPermissions::default(),
             watch_failures: Arc::default(),
-            event_sender,
+            events: EventQueue::default(),
             switches: SwitchInbox::default(),
             records: Arc::default(),
             status_writes: Arc::default(),
@@ -178,7 +174,6 @@ impl KubeOrchestrator {
             lease_expiry: watch::Sender::new(None),
 
             // The worker takes these when it starts their tasks.
-            event_queue: Mutex::new(Some(event_queue)),
             shared_secrets: Mutex::default(),
 
             // Channels that publish the state of the cluster.

@@ -688,7 +688,8 @@ impl KubeWorker {
         );
 
         self.contend_for_lease();
-        self.start_event_queue();
+        let publisher = Arc::clone(&self.kube).publish_events(self.end.clone());
+        self.tasks.spawn(publisher);
         self.follow_store_record();
         self.kube.is_synced.send_replace(true);
 
@@ -814,9 +815,7 @@ impl KubeWorker {
             let announced = self.announced.entry(Uid::clone(&workload.uid)).or_default();
             for problem in problems.iter().filter(|new| !announced.contains(new)) {
                 tracing::warn!(function = %id, key = problem.key, "{}", problem.message);
-                self.kube
-                    .event_sender
-                    .problem(workload.reference(), problem);
+                self.kube.events.problem(workload.reference(), problem);
             }
             *announced = problems;
         }
@@ -930,22 +929,6 @@ impl KubeWorker {
             kube.permissions.clone(),
             kube.is_leader.clone(),
             kube.lease_expiry.clone(),
-            self.end.clone(),
-        ));
-    }
-
-    fn start_event_queue(&mut self) {
-        let kube = &self.kube;
-        let Some(event_queue) = kube.event_queue.lock().take() else {
-            return;
-        };
-
-        let reader = Arc::clone(kube);
-        self.tasks.spawn(event_queue.run(
-            kube.clients.background.clone(),
-            kube.options.pod_name.clone(),
-            kube.permissions.clone(),
-            move |namespace| reader.index().namespaces.is_dry(namespace),
             self.end.clone(),
         ));
     }

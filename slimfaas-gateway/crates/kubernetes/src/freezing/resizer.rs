@@ -185,7 +185,7 @@ impl Resizer {
         if kind == WriteKind::Evict {
             tracing::info!(%function, %pod, "evicted a pod that did not get its requests back");
             let about = self.kube.reference_to(function).unwrap_or_default();
-            self.kube.event_sender.replaced(about, pod);
+            self.kube.events.replaced(about, pod);
         }
     }
 
@@ -208,7 +208,7 @@ impl Resizer {
             tracing::warn!(%error, %function, %pod, "failed to {action} a pod; will retry");
             let about = self.kube.reference_to(function).unwrap_or_default();
             let text = format!("failed to {action} pod {pod}: {error}");
-            self.kube.event_sender.not_resized(about, &text);
+            self.kube.events.not_resized(about, &text);
         }
     }
 }

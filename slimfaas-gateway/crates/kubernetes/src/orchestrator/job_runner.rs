@@ -173,7 +173,7 @@ impl KubeOrchestrator {
         }
 
         // All gateways learn the message by watching this Event.
-        self.event_sender
+        self.events
             .not_created(self.run_reference(run), &status.message);
         match status.code {
             BAD_REQUEST | UNPROCESSABLE => Err(JobError::Refused(error.message())),
@@ -269,7 +269,7 @@ impl JobRunner for KubeOrchestrator {
     }
 
     fn report_failure(&self, run: &RunName, reason: &str) {
-        self.event_sender.attention(self.run_reference(run), reason);
+        self.events.attention(self.run_reference(run), reason);
     }
 }
 

@@ -278,7 +278,7 @@ impl KubeOrchestrator {
         } else {
             self.publish_replicas(workload, scaling);
         }
-        self.event_sender
+        self.events
             .scaled(about, scaling.from, scaling.to, &scaling.reason);
         Ok(())
     }
@@ -292,7 +292,7 @@ impl KubeOrchestrator {
     ) -> ScaleError {
         let failure = classify(error, &scaling.function);
         if let ScaleError::Denied(message) | ScaleError::Refused(message) = &failure {
-            self.event_sender.not_scaled(about, scaling.to, message);
+            self.events.not_scaled(about, scaling.to, message);
         }
         failure
     }

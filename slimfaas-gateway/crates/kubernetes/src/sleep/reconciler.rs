@@ -298,7 +298,7 @@ impl SleepReconciler {
                 tracker.is_failure_reported = true;
                 tracing::warn!(function = %workload.id, "rollout failed; keeping the workload up");
                 self.kube
-                    .event_sender
+                    .events
                     .rollout_failed(workload.reference(), failure.as_ref());
             }
             self.rollouts.insert(Uid::clone(&workload.uid), tracker);

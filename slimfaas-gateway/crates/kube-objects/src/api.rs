@@ -282,21 +282,6 @@ impl<K> Api<K> {
         self.collection.send(request).await.map(Undecoded::new)
     }
 
-    /// Patches the subresource `status`.
-    ///
-    /// # Errors
-    /// Fails if the request fails or is rejected.
-    pub async fn patch_status<P: Serialize>(
-        &self,
-        name: &str,
-        params: &PatchParams,
-        patch: &Patch<P>,
-    ) -> kube::Result<()> {
-        self.patch_at(Some("status"), name, params, patch)
-            .await
-            .map(drop)
-    }
-
     /// Deletes an object.
     ///
     /// # Errors

@@ -226,7 +226,7 @@ impl SleepClient {
         }));
 
         let api = self.api(object.kind, &object.id.namespace);
-        api.patch_status(&object.id.name, &patch_params(), &patch)
+        api.patch_at(Some("status"), &object.id.name, &patch_params(), &patch)
             .await?;
         self.start(object, 1, Overlap::Allowed).await
     }

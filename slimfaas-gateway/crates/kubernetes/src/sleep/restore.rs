@@ -230,7 +230,7 @@ impl<'a> Restorer<'a> {
         let value = marker.map(|marker| json!(marker).to_string());
         let patch = Patch::Merge(json!({"metadata": {"annotations": {UNINSTALLING: value}}}));
 
-        match with_timeout(api.patch_status(GATEWAYS, &patch_params(), &patch)).await {
+        match with_timeout(api.patch_at(Some("status"), GATEWAYS, &patch_params(), &patch)).await {
             Err(error) if error.code() != Some(NOT_FOUND) => {
                 Err(RestoreError::of_request("annotate the gateways", &error))
             }

@@ -297,8 +297,9 @@ impl Api<Pod> {
     ///
     /// # Errors
     /// Fails if the request fails or is rejected.
-    pub async fn evict(&self, name: &str, params: &EvictParams) -> kube::Result<()> {
-        let request = self.collection.requests().evict(name, params);
+    pub async fn evict(&self, name: &str) -> kube::Result<()> {
+        let params = EvictParams::default();
+        let request = self.collection.requests().evict(name, &params);
         self.collection.send(request).await.map(drop)
     }
 

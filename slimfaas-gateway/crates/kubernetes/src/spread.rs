@@ -6,7 +6,6 @@
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
-use kube::api::EvictParams;
 use slimfaas_kube_objects::api::Api;
 use slimfaas_platform::clock::Tick;
 use slimfaas_platform::{clock, drain};
@@ -42,7 +41,6 @@ impl KubeOrchestrator {
         }
         let client = self.clients.background.clone();
         let pods: Api<Pod> = Api::namespaced(client, &self.options.namespace);
-        let params = EvictParams::default();
         let mut colocation = Colocation::default();
 
         loop {
@@ -52,7 +50,7 @@ impl KubeOrchestrator {
                 () = tokio::time::sleep(CHECK_PERIOD) => {}
             }
             if self.should_move(&mut colocation) && !self.has_local_requests() {
-                match self.request(pods.evict(MOVING_POD, &params)).await {
+                match self.request(pods.evict(MOVING_POD)).await {
                     Ok(()) => tracing::info!("leaving the node that all gateways share"),
                     Err(error) => tracing::debug!(%error, "failed to evict this gateway"),
                 }

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
 use kube::Client;
-use kube::api::{EvictParams, Patch, PatchParams};
+use kube::api::{Patch, PatchParams};
 use slimfaas_kube_objects::api::Api;
 use slimfaas_kube_objects::client::RequestError;
 use slimfaas_kube_objects::object::Uid;
@@ -236,9 +236,7 @@ async fn send(client: Client, pod: PodKey, action: PodAction) -> kube::Result<()
             pods.patch_at(Some("resize"), &pod.name, &params, &Patch::Strategic(body))
                 .await?;
         }
-        PodAction::Evict => {
-            pods.evict(&pod.name, &EvictParams::default()).await?;
-        }
+        PodAction::Evict => pods.evict(&pod.name).await?,
     }
     Ok(())
 }

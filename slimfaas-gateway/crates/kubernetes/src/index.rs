@@ -83,7 +83,7 @@ use slimfaas_model::access::caller::Caller;
 use slimfaas_model::failure::StartFailure;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::net::peer::DesiredNodes;
-use slimfaas_model::plan::{FunctionPlan, ServiceRoute};
+use slimfaas_model::plan::FunctionPlan;
 use slimfaas_model::problem::Problem;
 use slimfaas_model::scaling::group::GroupId;
 use slimfaas_model::spec::Dependency;
@@ -92,7 +92,6 @@ use slimfaas_registry::listing::{Excess, ListState, Listing};
 use slimfaas_registry::pod::ThawStatus;
 use slimfaas_registry::{FunctionReport, PolicyQuery, PolicyVerdict};
 
-use self::addresses::{AddressSources, FunctionAddresses};
 use self::budgets::DisruptionBudgets;
 use self::claims::ClaimIndex;
 use self::exclusions::Exclusions;
@@ -647,22 +646,6 @@ impl Index {
 
     pub(crate) fn replicas(&self, id: &FunctionId) -> FunctionReplicas<'_> {
         FunctionReplicas::of(&self.workloads, &self.pods, id)
-    }
-
-    /// Returns the addresses of the eligible `routes`, for a function that has this number of
-    /// `replicas` while it is awake.
-    pub(crate) fn addresses(
-        &mut self,
-        id: &FunctionId,
-        routes: &[ServiceRoute],
-        replicas: u32,
-    ) -> FunctionAddresses {
-        let mut sources = AddressSources {
-            workloads: &self.workloads,
-            pods: &self.pods,
-            services: &mut self.services,
-        };
-        sources.addresses(id, routes, replicas)
     }
 
     /// Returns whether a dependency of a function is ready, or `None` if it does not exist.

@@ -14,10 +14,8 @@ use slimfaas_model::plan::{POD_NAMES_MAX, RoutePath, ServiceRoute, TargetPort, W
 use slimfaas_model::service::ServiceTarget;
 use slimfaas_model::spec::Pause;
 
-use super::pods::PodIndex;
-use super::services::ServiceIndex;
+use super::Index;
 use super::tracked_pod::TrackedPod;
-use super::workloads::WorkloadIndex;
 
 /// The addresses of one function.
 #[derive(Debug, Default)]
@@ -65,18 +63,10 @@ impl Frontend {
     }
 }
 
-/// The parts of the index on which addresses depend.
-pub(super) struct AddressSources<'a> {
-    pub(super) workloads: &'a WorkloadIndex,
-    pub(super) pods: &'a PodIndex,
-    /// Mutable for its cache of selected workloads.
-    pub(super) services: &'a mut ServiceIndex,
-}
-
-impl AddressSources<'_> {
+impl Index {
     /// Returns the addresses of the eligible `routes`, for a function that has this number of
-    /// `replicas` while it is awake.
-    pub(super) fn addresses(
+    /// `replicas` while it is awake. It changes only the Services' cache of selected workloads.
+    pub(crate) fn addresses(
         &mut self,
         id: &FunctionId,
         routes: &[ServiceRoute],
@@ -91,7 +81,7 @@ impl AddressSources<'_> {
                 continue;
             };
             self.services
-                .find_selected_workloads(self.workloads, service);
+                .find_selected_workloads(&self.workloads, service);
             let Some(workload) = self.workloads.function_workload(id) else {
                 continue;
             };

@@ -1,20 +1,15 @@
 //! Kubernetes Events on workloads: changes of replicas, and problems with annotations.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::ObjectReference;
-use kube::runtime::events::{Event, EventType, Recorder, Reporter};
+use kube::runtime::events::{Event, EventType};
 use parking_lot::Mutex;
 use slimfaas_config::plural::counted;
-use slimfaas_kube_objects::api::discarding_responses;
 use slimfaas_model::failure::StartFailure;
 use slimfaas_model::problem::Problem;
 use slimfaas_model::share::{Headroom, Share};
-use slimfaas_platform::drain;
 use tokio::sync::Notify;
-
-use crate::state::KubeOrchestrator;
 
 /// Maximum number of queued Events; more are dropped, since they are only informational.
 /// One namespace gets at most half.
@@ -34,9 +29,9 @@ pub(crate) struct EventQueue {
     added: Notify,
 }
 
-struct QueuedEvent {
-    about: ObjectReference,
-    event: Event,
+pub(crate) struct QueuedEvent {
+    pub(crate) about: ObjectReference,
+    pub(crate) event: Event,
 }
 
 impl EventQueue {
@@ -75,7 +70,7 @@ impl EventQueue {
         event
     }
 
-    async fn next(&self) -> QueuedEvent {
+    pub(crate) async fn next(&self) -> QueuedEvent {
         loop {
             if let Some(event) = self.pop() {
                 return event;
@@ -185,43 +180,6 @@ impl EventQueue {
         };
 
         self.push(QueuedEvent { about, event });
-    }
-}
-
-impl KubeOrchestrator {
-    /// Publishes queued Events until the drain, with this gateway's pod as their reporter. Drops
-    /// the Events of each namespace that is in a dry run.
-    pub(crate) async fn publish_events(self: Arc<Self>, mut end: drain::Watch) {
-        let client = self.clients.background.clone();
-        let reporter = Reporter {
-            controller: "slimfaas".to_owned(),
-            instance: Some(self.options.pod_name.clone()),
-        };
-        let recorder = Recorder::new(discarding_responses(client), reporter);
-
-        loop {
-            let QueuedEvent { about, event } = tokio::select! {
-                biased;
-                () = end.signaled() => return,
-                next = self.events.next() => next,
-            };
-            let namespace = about.namespace.as_deref();
-            if namespace.is_some_and(|name| self.index().namespaces.is_dry(name)) {
-                continue;
-            }
-
-            // Events are informational, so a failure is logged and not retried. An RBAC denial has
-            // a separate log line, which names the missing rule.
-            if let Err(error) = recorder.publish(&event, &about).await
-                && !self.permissions.report_if_denied(&error)
-            {
-                tracing::warn!(
-                    %error,
-                    reason = event.reason,
-                    "failed to create a Kubernetes Event"
-                );
-            }
-        }
     }
 }
 

@@ -2,6 +2,7 @@
 //! and peers.
 
 mod changes;
+mod event_publisher;
 mod tenants;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -688,7 +689,7 @@ impl KubeWorker {
         );
 
         self.contend_for_lease();
-        let publisher = Arc::clone(&self.kube).publish_events(self.end.clone());
+        let publisher = event_publisher::run(Arc::clone(&self.kube), self.end.clone());
         self.tasks.spawn(publisher);
         self.follow_store_record();
         self.kube.is_synced.send_replace(true);

@@ -20,7 +20,6 @@ use k8s_openapi::api::authorization::v1::ResourceAttributes;
 use k8s_openapi::api::core::v1::{Namespace, Pod, Secret, Service, ServiceAccount};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::rbac::v1::ClusterRoleBinding;
-use kube::api::PostParams;
 use kube::runtime::watcher;
 use kube::{Client, Resource, ResourceExt};
 use slimfaas_kube_objects::api::{Api, WatchEvents};
@@ -291,11 +290,10 @@ impl NodeApi {
     pub(crate) async fn write_secret(&self, secret: &AgentSecret) -> Result<(), NodeApiError> {
         let AgentSecret(secret) = secret;
         let api = self.secrets();
-        let params = PostParams::default();
 
         let written = match secret.metadata.resource_version {
-            Some(_) => with_timeout(api.replace(AGENT_NAME, &params, secret)).await,
-            None => with_timeout(api.create(&params, secret)).await,
+            Some(_) => with_timeout(api.replace(AGENT_NAME, secret)).await,
+            None => with_timeout(api.create(secret)).await,
         };
         written.map(drop).map_err(NodeApiError::of)
     }

@@ -222,13 +222,12 @@ impl<K> Api<K> {
     ///
     /// # Errors
     /// Fails if the request fails or is rejected.
-    pub async fn create(
-        &self,
-        params: &PostParams,
-        object: &impl Serialize,
-    ) -> kube::Result<Undecoded<K>> {
+    pub async fn create(&self, object: &impl Serialize) -> kube::Result<Undecoded<K>> {
         let body = serde_json::to_vec(object).map_err(kube::Error::SerdeError)?;
-        let request = self.collection.requests().create(params, body);
+        let request = self
+            .collection
+            .requests()
+            .create(&PostParams::default(), body);
         self.collection.send(request).await.map(Undecoded::new)
     }
 
@@ -236,17 +235,15 @@ impl<K> Api<K> {
     ///
     /// # Errors
     /// Fails if the request fails or is rejected.
-    pub async fn replace(
-        &self,
-        name: &str,
-        params: &PostParams,
-        object: &K,
-    ) -> kube::Result<Undecoded<K>>
+    pub async fn replace(&self, name: &str, object: &K) -> kube::Result<Undecoded<K>>
     where
         K: Serialize,
     {
         let body = serde_json::to_vec(object).map_err(kube::Error::SerdeError)?;
-        let request = self.collection.requests().replace(name, params, body);
+        let request = self
+            .collection
+            .requests()
+            .replace(name, &PostParams::default(), body);
         self.collection.send(request).await.map(Undecoded::new)
     }
 

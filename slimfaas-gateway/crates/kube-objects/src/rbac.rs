@@ -9,7 +9,6 @@ use k8s_openapi::api::authorization::v1::{
     ResourceAttributes, SubjectAccessReview, SubjectAccessReviewSpec,
 };
 use kube::Client;
-use kube::api::PostParams;
 use kube::core::Status;
 use kube::runtime::watcher;
 use parking_lot::Mutex;
@@ -52,10 +51,7 @@ pub async fn review_access(
     };
 
     let api = Api::<SubjectAccessReview>::all(client);
-    let reviewed = api
-        .create(&PostParams::default(), &review)
-        .await?
-        .decode()?;
+    let reviewed = api.create(&review).await?.decode()?;
     Ok(reviewed.status.map(|status| status.allowed))
 }
 

@@ -21,7 +21,7 @@ use futures::stream::{BoxStream, StreamExt};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
-use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
+use kube::api::{DeleteParams, Patch, PatchParams};
 use kube::{Client, ResourceExt};
 use slimfaas_kube_objects::api::Api;
 use slimfaas_kube_objects::bounds;
@@ -781,10 +781,7 @@ async fn send(
     }
     for service in &write.create_services {
         let object = service.manifest(&owner);
-        ignore_status(
-            CONFLICT,
-            services.create(&PostParams::default(), &object).await,
-        )?;
+        ignore_status(CONFLICT, services.create(&object).await)?;
     }
     Ok(())
 }

@@ -7,7 +7,7 @@ use anyhow::{Context, bail};
 use futures::future::join_all;
 use http::Method;
 use k8s_openapi::api::core::v1::{Event, Namespace, Pod};
-use kube::api::{DeleteParams, DynamicObject, ListParams, Patch, PatchParams, PostParams};
+use kube::api::{DeleteParams, DynamicObject, ListParams, Patch, PatchParams};
 use kube::{Client, ResourceExt};
 use serde_json::Value;
 use slimfaas_api::history::FunctionHistory;
@@ -307,8 +307,7 @@ impl Testbed {
 
     async fn create(&self, api: &Api<DynamicObject>, manifest: &Value) -> StepResult {
         let object = DynamicObject::from_value(manifest).expect("the test's manifests are valid");
-        self.send(api.create(&PostParams::default(), &object))
-            .await?;
+        self.send(api.create(&object)).await?;
         Ok(())
     }
 

@@ -13,7 +13,6 @@ use futures::FutureExt;
 use k8s_openapi::api::coordination::v1::{Lease as LeaseObject, LeaseSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta};
 use k8s_openapi::jiff::Timestamp;
-use kube::api::PostParams;
 use kube::{Client, Error};
 use slimfaas_kube_objects::api::Api;
 use slimfaas_kube_objects::client;
@@ -227,15 +226,14 @@ impl Election {
         self.held_until
             .send_modify(|until| *until = until.map(|end| end.min(term_end)));
 
-        let params = PostParams::default();
         let response = if current.is_some() {
             timed(
-                self.api.replace(&candidate.lease, &params, &held),
+                self.api.replace(&candidate.lease, &held),
                 &mut self.duration,
             )
             .await
         } else {
-            timed(self.api.create(&params, &held), &mut self.duration).await
+            timed(self.api.create(&held), &mut self.duration).await
         };
 
         match response {
@@ -272,9 +270,7 @@ impl Election {
             && observe(&current, None, clock::now()).holder == self.candidate.name
         {
             let free = lease(&self.candidate, "", DURATION, Some(&current));
-            self.api
-                .replace(name, &PostParams::default(), &free)
-                .await?;
+            self.api.replace(name, &free).await?;
         }
         Ok(())
     }

@@ -12,7 +12,6 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::Error;
-use kube::api::PostParams;
 use slimfaas_kube_objects::api::Api;
 use slimfaas_kube_objects::client::CONFLICT;
 use slimfaas_kube_objects::rbac::MissingPermissions;
@@ -186,7 +185,7 @@ impl SharedSecret {
                 _ => (self.generate)(),
             };
             let object = secret.with_text(&text);
-            match api.create(&PostParams::default(), &object).await {
+            match api.create(&object).await {
                 Ok(_) => {
                     tracing::info!(secret = secret.name(), "created the Secret");
                     return Ok(text);

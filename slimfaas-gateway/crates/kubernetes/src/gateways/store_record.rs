@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use k8s_openapi::api::coordination::v1::Lease;
-use kube::api::PostParams;
 use kube::{Error, ResourceExt};
 use slimfaas_kube_objects::api::Api;
 use slimfaas_kube_objects::rbac::MissingPermissions;
@@ -100,11 +99,9 @@ impl StoreLease {
         annotations.insert(VOTERS.to_owned(), Vec::from_iter(record.voters).join(","));
 
         if lease.metadata.resource_version.is_some() {
-            self.api
-                .replace(&self.name, &PostParams::default(), &lease)
-                .await?;
+            self.api.replace(&self.name, &lease).await?;
         } else {
-            self.api.create(&PostParams::default(), &lease).await?;
+            self.api.create(&lease).await?;
         }
         Ok(())
     }

@@ -5,7 +5,6 @@
 
 use k8s_openapi::api::events::v1::Event;
 use kube::Client;
-use kube::api::PostParams;
 use serde_json::json;
 use slimfaas_kube_objects::api::Api;
 use slimfaas_kube_objects::client::{CONFLICT, RequestError};
@@ -47,7 +46,7 @@ pub(super) async fn report(client: Client, object: &SleepObject, former: u32, li
     });
 
     let api = Api::<Event>::namespaced(client, &object.id.namespace);
-    let created = api.create(&PostParams::default(), &event).await;
+    let created = api.create(&event).await;
     if let Err(error) = created.map_err(RequestError::Failed)
         && error.code() != Some(CONFLICT)
     {

@@ -20,6 +20,9 @@ use crate::rollout_rules;
 /// Time after which a recorded scale-down is no longer expected to arrive, even from a gateway that
 /// has lost its Lease, in seconds. The API server ends a request after a minute.
 const STOP_SECONDS_MAX: u64 = 90;
+/// Time after a wake in which the patch of an apply that it has overtaken can arrive and be noticed,
+/// even by a new leader, in seconds.
+const APPLY_SECONDS_MAX: u64 = 300;
 
 /// One version of a workload or a CronJob, as far as its sleep depends on it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -118,19 +121,23 @@ impl SleepObject {
     }
 
     /// Returns whether a wake has overtaken a client-side `kubectl apply` that newly declares zero.
-    /// kubectl has read the zero of the sleep, and so has left the field out of its patch.
-    pub(crate) fn has_unsent_zero(&self) -> bool {
+    /// kubectl has read the zero of the sleep, and so has left the field out of its patch. `now` is
+    /// in Unix seconds.
+    pub(crate) fn has_unsent_zero(&self, now: i64) -> bool {
         let Some(record) = &self.record else {
             return false;
         };
 
-        // A client that has started the object since then would own the field.
+        // A client that sets the field owns it. One that removes it leaves no trace, so a later
+        // difference from the manifest may be the owner's wish.
+        let is_recent = |time| now.abs_diff(time) < APPLY_SECONDS_MAX;
+        let has_just_woken = record.sleep.is_some() || record.woken.is_some_and(is_recent);
         let only_in_manifest = Declarations::Explicit {
             owned: None,
             applied: Some(0),
         };
         let is_new = *record.uid == *self.uid && record.applied != Some(0);
-        self.replicas > 0 && self.declarations == only_in_manifest && is_new
+        self.replicas > 0 && has_just_woken && self.declarations == only_in_manifest && is_new
     }
 
     fn applied(&self) -> Option<u32> {
@@ -164,8 +171,8 @@ impl SleepObject {
         sleep: SleepRecord,
     ) -> ObjectRecord {
         // An unsent zero stays new, so that this stop counts as the owner's.
-        let applied = if self.has_unsent_zero() {
-            None
+        let applied = if self.has_unsent_zero(sleep.since) {
+            self.record.as_ref().and_then(|old| old.applied)
         } else {
             self.applied()
         };
@@ -177,17 +184,19 @@ impl SleepObject {
             sleep: Some(sleep),
             former: self.value.clone(),
             applied,
+            woken: None,
             stop_undone: self.record.as_ref().is_some_and(|old| old.stop_undone),
         }
     }
 
     /// Brings the `record` of an object that does not sleep up to date.
-    fn note_awake(&self, record: &mut ObjectRecord, echo: Echo) {
+    fn note_awake(&self, record: &mut ObjectRecord, echo: Echo, now: i64) {
         record.uid = self.uid.to_string();
         record.applied = self.applied();
-        if echo == Echo::RuledOut {
+        if echo == Echo::RuledOut && record.sleep.is_some() {
             record.sleep = None;
             record.former = None;
+            record.woken = Some(now);
         }
     }
 
@@ -230,14 +239,19 @@ impl SleepObject {
 
     /// Like [`Self::decide_restore`], for a CronJob or an autoscaler that stays in its group. It
     /// keeps a record while it runs, as a member does, for [`Self::has_unsent_zero`].
-    pub(crate) fn decide_resume(&self, gateway: &str, echo: Echo) -> Option<RecordAction> {
+    pub(crate) fn decide_resume(
+        &self,
+        gateway: &str,
+        echo: Echo,
+        now: i64,
+    ) -> Option<RecordAction> {
         let action = self.decide_restore(gateway, echo)?;
         if action != RecordAction::Remove || self.replicas == 0 {
             return Some(action);
         }
 
         let mut record = self.record.clone()?;
-        self.note_awake(&mut record, echo);
+        self.note_awake(&mut record, echo, now);
         self.write_if_changed(record)
     }
 }
@@ -323,12 +337,13 @@ pub(crate) fn record_for_sleep(
     )
 }
 
-/// Decides how the record of a function or a member has to change.
+/// Decides how the record of a function or a member has to change at `now`, in Unix seconds.
 pub(crate) fn decide_update(
     workload: &Workload,
     spec: &FunctionSpec,
     gateway: &str,
     echo: Echo,
+    now: i64,
 ) -> Option<RecordAction> {
     match owner_stop(workload, spec) {
         Some(OwnerStop::Suspected) => return Some(RecordAction::Remove),
@@ -347,7 +362,7 @@ pub(crate) fn decide_update(
         let to = sleep.to.max(workload.replicas_requested);
         record.sleep = Some(SleepRecord { to, ..sleep });
     } else {
-        object.note_awake(&mut record, echo);
+        object.note_awake(&mut record, echo, now);
     }
     record.template = Some(rollout_rules::known_templates(workload));
     object.write_if_changed(record)
@@ -390,7 +405,7 @@ mod tests {
     }
 
     fn update(workload: &Workload, spec: &FunctionSpec, echo: Echo) -> Option<ObjectRecord> {
-        match decide_update(workload, spec, GATEWAY, echo)? {
+        match decide_update(workload, spec, GATEWAY, echo, 0)? {
             RecordAction::Write(record) => Some(record),
             action => panic!("expected a write, found {action:?}"),
         }
@@ -413,7 +428,7 @@ mod tests {
 
         let awake = update(&deployment("v1", 3), &member(), Echo::RuledOut).unwrap();
         let stopped = with_record("v1", 0, awake);
-        let action = decide_update(&stopped, &member(), GATEWAY, Echo::RuledOut);
+        let action = decide_update(&stopped, &member(), GATEWAY, Echo::RuledOut, 0);
         assert_eq!(owner_stop(&stopped, &member()), Some(OwnerStop::Suspected));
         assert_eq!(action, Some(RecordAction::Remove));
     }
@@ -480,7 +495,7 @@ mod tests {
             object.uid = uid.into();
 
             assert_eq!(
-                object.has_unsent_zero(),
+                object.has_unsent_zero(0),
                 expected,
                 "{uid} {former:?} {owned:?}"
             );
@@ -488,10 +503,20 @@ mod tests {
     }
 
     #[test]
+    fn a_zero_is_unsent_only_shortly_after_a_wake() {
+        let mut object = SleepObject::of_workload(&woken_before_zero(Some(3), None));
+        assert!(object.has_unsent_zero(299));
+        assert!(!object.has_unsent_zero(300));
+
+        object.record = update(&deployment("v1", 3), &member(), Echo::RuledOut);
+        assert!(!object.has_unsent_zero(0));
+    }
+
+    #[test]
     fn a_stop_after_an_unsent_zero_is_the_owners() {
         let mut workload = woken_before_zero(Some(3), None);
         workload.record = Some(stop(&workload, 0));
-        assert!(SleepObject::of_workload(&workload).has_unsent_zero());
+        assert!(SleepObject::of_workload(&workload).has_unsent_zero(0));
 
         workload.replicas_requested = 0;
         assert_eq!(owner_stop(&workload, &member()), Some(OwnerStop::Suspected));

@@ -36,8 +36,10 @@ pub(crate) struct SleepOracle {
     last_running: BTreeMap<Component, u64>,
     /// The components for which the owner has last written zero.
     declared_zero: BTreeSet<Component>,
-    /// The components whose zero a wake has overtaken, so that a gateway has to send it.
-    unsent_zeros: BTreeSet<Component>,
+    /// The components whose zero a wake has overtaken, each with the time of kubectl's patch.
+    unsent_zeros: BTreeMap<Component, Millis>,
+    /// The components for which a gateway has sent such a zero.
+    pub(crate) stopped_for_owner: BTreeSet<Component>,
     /// The group or the gateway is being removed.
     is_leaving: bool,
     /// Replicas that a component may have instead of the declared ones.
@@ -61,7 +63,8 @@ impl SleepOracle {
             tool,
             last_running: BTreeMap::new(),
             declared_zero: BTreeSet::new(),
-            unsent_zeros: BTreeSet::new(),
+            unsent_zeros: BTreeMap::new(),
+            stopped_for_owner: BTreeSet::new(),
             is_leaving: false,
             excused_replicas: BTreeMap::new(),
             started_over_old_pods: BTreeSet::new(),
@@ -100,7 +103,9 @@ impl SleepOracle {
                 (DeployTool::ArgoCd(_, ArgoSetting::Echoes), _) => self.observe_echo(write, time),
                 // Argo CD repeats its wish, and so needs no excuse.
                 (DeployTool::ArgoCd(..), _) | (_, None) => {}
-                (_, Some(0)) if write.replicas_after() > 0 => self.observe_unsent_zero(write, time),
+                (DeployTool::Kubectl, Some(0)) if write.replicas_after() > 0 => {
+                    self.observe_unsent_zero(write, time)
+                }
                 (_, Some(0)) => self.observe_zero(write, cluster, time),
                 (_, Some(replicas)) => {
                     self.last_running.insert(write.component, replicas);
@@ -109,6 +114,13 @@ impl SleepOracle {
                     self.excused_replicas.remove(&write.component);
                 }
             }
+        }
+
+        if write.replicas_after() == 0
+            && self.unsent_zeros.remove(&write.component).is_some()
+            && let ClusterClient::Gateway { .. } = write.client
+        {
+            self.stopped_for_owner.insert(write.component);
         }
 
         if write.replicas_before() != write.replicas_after() {
@@ -198,7 +210,7 @@ impl SleepOracle {
         }
 
         time.count("unsent zeros");
-        self.unsent_zeros.insert(component);
+        self.unsent_zeros.insert(component, time.now);
         if self.is_leaving {
             self.excused_replicas
                 .insert(component, write.replicas_after());
@@ -208,18 +220,19 @@ impl SleepOracle {
     }
 
     /// A gateway stops nothing that has left its group, not even for the owner.
-    pub(crate) fn observe_removal(&mut self, cluster: &SimulatedCluster) {
+    pub(crate) fn observe_removal(&mut self, cluster: &SimulatedCluster, now: Millis) {
         self.is_leaving = true;
-        for &component in &self.unsent_zeros {
-            self.excused_replicas
-                .entry(component)
-                .or_insert(cluster.replicas(component));
+        for (&component, &patched_at) in &self.unsent_zeros {
+            if now < patched_at.max(self.faulty_until) + RECOVERY_TIME {
+                self.excused_replicas
+                    .insert(component, cluster.replicas(component));
+            }
         }
     }
 
     /// Returns whether a gateway's stop of the component only sends the owner's zero.
     pub(crate) fn is_stop_declared(&self, component: Component) -> bool {
-        self.unsent_zeros.contains(&component)
+        self.unsent_zeros.contains_key(&component)
     }
 
     /// After an uninstallation, nothing is left that could undo the echo of an earlier sync.

@@ -348,7 +348,7 @@ impl SleepWorld {
 
     pub(crate) fn remove(&mut self, removal: Removal) {
         self.time.note(format_args!("removal: {removal:?}"));
-        self.oracle.observe_removal(&self.cluster);
+        self.oracle.observe_removal(&self.cluster, self.time.now);
 
         let metadata = match removal {
             Removal::GroupAnnotation => json!({"annotations": {GROUP_ANNOTATION: null}}),

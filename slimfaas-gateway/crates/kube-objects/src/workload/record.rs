@@ -57,6 +57,9 @@ pub struct ObjectRecord {
     /// Another value in the object's manifest is newly declared.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub applied: Option<u32>,
+    /// The time at which a gateway found that the last sleep had ended, in Unix seconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub woken: Option<i64>,
     /// Another client has undone a stop, which put the workload's claim at risk.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stop_undone: bool,

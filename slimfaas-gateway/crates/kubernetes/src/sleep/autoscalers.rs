@@ -14,12 +14,8 @@ pub(super) enum AutoscalerGoal {
     Unchanged,
 }
 
-/// Decides for the autoscaler of a function or a member.
+/// Decides for the autoscaler of a member.
 pub(super) fn decide_goal(target: &Function) -> AutoscalerGoal {
-    if target.spec.group.is_none() || target.spec.run_mode.is_dry() {
-        return AutoscalerGoal::Running;
-    }
-
     let wants_pause = target.live.decision().pauses_autoscaler;
     let is_asleep = target.replicas_requested == 0 && !target.workload.is_stopped_by_owner;
     match target.group_phase() {

@@ -254,7 +254,7 @@ impl CronJobFacts {
 
         let state = &self.state;
         let is_in_group = matches!(group, CronJobGroup::InPhase(..));
-        let must_stop = !may_run || (is_in_group && state.has_unsent_zero());
+        let must_stop = !may_run || (is_in_group && state.has_unsent_zero(now));
         if must_stop && state.replicas > 0 {
             return Some(CronJobAction::Suspend);
         }
@@ -263,7 +263,7 @@ impl CronJobFacts {
         }
 
         let action = if is_in_group {
-            state.decide_resume(gateway, echo)?
+            state.decide_resume(gateway, echo, now)?
         } else {
             state.decide_restore(gateway, echo)?
         };

@@ -492,7 +492,7 @@ impl SleepReconciler {
             Some(spec) => !record_rules::starts_without_record(workload, spec),
             None => goal.is_some(),
         };
-        if object.has_unsent_zero() && follows_owner && !is_dry {
+        if object.has_unsent_zero(now) && follows_owner && !is_dry {
             return Some(SleepWrite::Suspend(object));
         }
         if object.is_stop_pending(now) {
@@ -520,8 +520,8 @@ impl SleepReconciler {
         }
 
         let action = match spec {
-            Some(spec) => record_rules::decide_update(workload, spec, gateway, echo),
-            None if goal.is_some() => object.decide_resume(gateway, echo),
+            Some(spec) => record_rules::decide_update(workload, spec, gateway, echo, now),
+            None if goal.is_some() => object.decide_resume(gateway, echo, now),
             None if index.knows(&workload.id.namespace) => object.decide_restore(gateway, echo),
             None => None,
         };
@@ -545,12 +545,13 @@ impl SleepReconciler {
         Some(SleepWrite::StartFormerVersion(object, template))
     }
 
-    /// Returns `None` unless `resource` is the autoscaler of a function or a member.
+    /// Returns `None` unless `resource` is the autoscaler of a member that can really sleep.
     fn autoscaler_goal(&self, resource: &Workload) -> Option<AutoscalerGoal> {
         let target = operators::pausable_target(resource)?;
         let view = self.kube.registry.view();
         let function = view.function(&target.id())?;
-        if *function.kind.as_str() != *target.kind {
+        let can_sleep = function.spec.group.is_some() && !function.spec.run_mode.is_dry();
+        if !can_sleep || *function.kind.as_str() != *target.kind {
             return None;
         }
         Some(autoscalers::decide_goal(function))

@@ -31,6 +31,7 @@ fn record() -> ObjectRecord {
         sleep: None,
         former: None,
         applied: None,
+        woken: None,
         stop_undone: false,
     }
 }

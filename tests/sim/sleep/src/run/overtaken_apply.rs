@@ -19,11 +19,8 @@ pub fn overtake_apply(seed: u64) -> Result<Vec<&'static str>, SleepViolation> {
             follow(&mut world).await?;
         }
 
-        let components = world.owner.declared.keys();
-        Ok(components
-            .filter(|component| world.oracle.is_stop_declared(**component))
-            .map(|component| component.name())
-            .collect())
+        let components = world.oracle.stopped_for_owner.iter();
+        Ok(components.map(|component| component.name()).collect())
     })
 }
 

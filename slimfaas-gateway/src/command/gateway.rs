@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
+use futures::future::FutureExt;
 use slimfaas_cli::exit::{CliFailure, problems_error};
 use slimfaas_config::env::{self, Loaded};
 use slimfaas_config::{Config, OrchestratorConfig};
@@ -19,6 +20,9 @@ const BLOCKING_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs the gateway that the environment configures, until a termination signal.
 pub(super) fn run(runtime: Runtime) -> Result<(), CliFailure> {
+    // This comes first, because a container's first process loses a signal that it does not handle.
+    let mut termination = listen_for_signals(&runtime)?;
+
     let Loaded {
         mut config,
         warnings,
@@ -26,8 +30,25 @@ pub(super) fn run(runtime: Runtime) -> Result<(), CliFailure> {
     start_log(&config, &warnings)?;
     source::create_or_disable_temporary_store(&mut config);
 
-    let source = open_source(&runtime, &mut config).map_err(CliFailure::invalid_config)?;
-    Ok(run_gateways(runtime, vec![(config, source)], |_| {})?)
+    let opened = runtime.block_on(async {
+        tokio::select! {
+            source = Box::pin(open_source(&mut config)) => Some(source),
+            _signal = termination.wait() => None,
+        }
+    });
+    let Some(source) = opened else {
+        tracing::info!("terminated during the start");
+        runtime.shutdown_timeout(BLOCKING_SHUTDOWN_TIMEOUT);
+        return Ok(());
+    };
+
+    let gateways = vec![(config, source.map_err(CliFailure::invalid_config)?)];
+    Ok(run_gateways(runtime, termination, gateways, |_| {})?)
+}
+
+pub(super) fn listen_for_signals(runtime: &Runtime) -> Result<Termination> {
+    let _context = runtime.enter();
+    Termination::listen().context("cannot listen for signals")
 }
 
 /// Installs the process-wide logger, and logs `warnings`.
@@ -38,9 +59,12 @@ pub(super) fn start_log(config: &Config, warnings: &[Problem]) -> Result<()> {
 }
 
 /// Connects to the configured orchestrator.
-fn open_source(runtime: &Runtime, config: &mut Config) -> Result<FunctionSource> {
+async fn open_source(config: &mut Config) -> Result<FunctionSource> {
     match &config.orchestrator {
-        OrchestratorConfig::Kubernetes => open_kubernetes(runtime, config),
+        #[cfg(feature = "kubernetes")]
+        OrchestratorConfig::Kubernetes => Ok(source::kubernetes::connect(config).await?),
+        #[cfg(not(feature = "kubernetes"))]
+        OrchestratorConfig::Kubernetes => Err(anyhow!(slimfaas_cli::NO_KUBERNETES)),
         OrchestratorConfig::Local => Err(anyhow!("start it with `slimfaas local up`")),
         OrchestratorConfig::Fixed(text) => {
             let (source, warnings) = source::fixed(text, config).map_err(|problems| {
@@ -50,16 +74,6 @@ fn open_source(runtime: &Runtime, config: &mut Config) -> Result<FunctionSource>
             Ok(source)
         }
     }
-}
-
-#[cfg(feature = "kubernetes")]
-fn open_kubernetes(runtime: &Runtime, config: &mut Config) -> Result<FunctionSource> {
-    Ok(runtime.block_on(source::kubernetes::connect(config))?)
-}
-
-#[cfg(not(feature = "kubernetes"))]
-fn open_kubernetes(_runtime: &Runtime, _config: &mut Config) -> Result<FunctionSource> {
-    Err(anyhow!(slimfaas_cli::NO_KUBERNETES))
 }
 
 fn log_warnings(warnings: &[Problem]) {
@@ -72,11 +86,12 @@ fn log_warnings(warnings: &[Problem]) {
 /// gets the first gateway, once all listen.
 pub(super) fn run_gateways(
     runtime: Runtime,
+    termination: Termination,
     gateways: Vec<(Config, FunctionSource)>,
     on_started: impl FnMut(&App),
 ) -> Result<()> {
     let result = runtime.block_on(async {
-        let mut running = start_all(gateways, on_started).await?;
+        let mut running = start_all(termination, gateways, on_started).await?;
         while let Some(joined) = running.join_next().await {
             joined.context("the gateway panicked")??;
         }
@@ -93,9 +108,11 @@ pub(super) fn run_gateways(
 /// started. Each stops only after the one that started before it, so gateway 0, on which the others
 /// depend, stops last.
 async fn start_all(
+    mut termination: Termination,
     gateways: Vec<(Config, FunctionSource)>,
     mut on_started: impl FnMut(&App),
 ) -> Result<JoinSet<Result<()>>> {
+    let signal = async move { termination.wait().await }.shared();
     let mut running = JoinSet::new();
     let mut previous_stopped = None;
 
@@ -104,7 +121,6 @@ async fn start_all(
             serde_json::to_string(&config).context("failed to serialize the configuration")?;
         tracing::info!(config = %json, "configured");
 
-        let termination = Termination::listen().context("cannot listen for signals")?;
         let app = App::build(config, source).await.context("cannot start")?;
         if index == 0 {
             on_started(&app);
@@ -113,8 +129,9 @@ async fn start_all(
 
         // The next iteration's gateway waits for this sender to be dropped before it stops.
         let (stopped_sender, stopped) = oneshot::channel();
+        let signal = signal.clone();
         running.spawn(async move {
-            let result = Box::pin(run_until_terminated(app, termination, previous_stopped)).await;
+            let result = Box::pin(run_until_terminated(app, signal, previous_stopped)).await;
             drop(stopped_sender);
             result
         });
@@ -127,11 +144,11 @@ async fn start_all(
 /// Runs a gateway until the signal has arrived and the sender of `previous_stopped` is dropped.
 async fn run_until_terminated(
     app: App,
-    mut termination: Termination,
+    signal: impl Future<Output = &'static str> + Send,
     previous_stopped: Option<oneshot::Receiver<()>>,
 ) -> Result<()> {
     let shutdown = async {
-        let signal = termination.wait().await;
+        let signal = signal.await;
         if let Some(stopped) = previous_stopped {
             let _ = stopped.await;
         }

@@ -314,10 +314,12 @@ fn serve(
 ) -> Result<()> {
     let gateways = source::local(manifest.clone(), reload, serving.clean, config)?;
     let token_file = admin_token_file(&gateways).unwrap_or_default();
+    let runtime = control_runtime()?;
+    let termination = gateway::listen_for_signals(&runtime)?;
 
     // Other commands trust the endpoint file only while this handle keeps it locked.
     let mut endpoint_lock = None;
-    gateway::run_gateways(control_runtime()?, gateways, |app| {
+    gateway::run_gateways(runtime, termination, gateways, |app| {
         warn_of_servable_secrets(manifest, config);
         warn_of_temporary_state(&manifest.state);
 

@@ -5,7 +5,8 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use slimfaas_tests::process::{Scratch, Signal, run};
+use serde_json::json;
+use slimfaas_tests::process::{Scratch, Server, Signal, run};
 use slimfaas_tests::tools;
 use slimfaas_tests::wait::eventually;
 
@@ -60,6 +61,45 @@ fn reports_all_configuration_errors_at_once() -> Result<()> {
     let (code, text) = outcome(&["gateway"], &[("MOCK_KUBERNETES_FUNCTIONS", "{")], None)?;
     assert_eq!(code, 64, "{text}");
     assert!(text.contains("MOCK_KUBERNETES_FUNCTIONS"), "{text}");
+    Ok(())
+}
+
+/// Without a handler, the signal kills this process, but is lost on the first one of a container.
+#[test]
+fn handles_sigterm_while_it_waits_for_the_api_server() -> Result<()> {
+    let silent_api = TcpListener::bind("127.0.0.1:0")?;
+    silent_api.set_nonblocking(true)?;
+    let address = silent_api.local_addr()?;
+
+    let scratch = Scratch::new("early-signal")?;
+    let kubeconfig = scratch.path().join("kubeconfig");
+    let config = json!({
+        "current-context": "test",
+        "clusters": [{"name": "test", "cluster": {"server": format!("http://{address}")}}],
+        "contexts": [{"name": "test", "context": {"cluster": "test"}}],
+    });
+    std::fs::write(&kubeconfig, config.to_string())?;
+
+    let mut command = Command::new(tools::gateway_binary()?);
+    command
+        .arg("gateway")
+        .env_clear()
+        .env("TMPDIR", scratch.path())
+        .env("KUBECONFIG", kubeconfig)
+        .env("SlimFaas__Orchestrator", "Kubernetes")
+        .env("SlimFaas__Namespace", "demo");
+    let mut gateway = Server::start("gateway", &mut command, address, scratch.path())?;
+
+    // `Server::start` has made one of the connections.
+    let mut connections = Vec::new();
+    eventually("the gateway calls the API server", LIMIT, || {
+        gateway.check_alive()?;
+        connections.extend(silent_api.accept());
+        Ok((connections.len() > 1).then_some(()))
+    })?;
+
+    let status = gateway.terminate(LIMIT)?;
+    assert!(status.success(), "{status}: {}", gateway.output());
     Ok(())
 }
 

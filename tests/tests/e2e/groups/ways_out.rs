@@ -3,7 +3,7 @@
 
 use std::process::Command;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use serde_json::json;
 use slimfaas_tests::manifests::{Renderer, charts};
 
@@ -61,7 +61,7 @@ pub(super) fn argo_cd_restores_what_it_drops_or_deletes(scenario: &Application<'
     );
     Site::FIRST.wait_restored(&dropped)?;
 
-    argo.delete()?;
+    argo.delete().with_context(|| gateway.logs())?;
     Site::FIRST.wait_restored(&kept)
 }
 

@@ -84,7 +84,7 @@ fn handles_sigterm_while_it_waits_for_the_api_server() -> Result<()> {
     command
         .arg("gateway")
         .env_clear()
-        .env("TMPDIR", scratch.path())
+        .env("SlimFaas__Store__Directory", "none")
         .env("KUBECONFIG", kubeconfig)
         .env("SlimFaas__Orchestrator", "Kubernetes")
         .env("SlimFaas__Namespace", "demo");

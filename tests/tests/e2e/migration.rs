@@ -42,10 +42,11 @@ fn gateways_of_a_dotnet_manifest_form_one_store() -> Result<()> {
     });
     united.with_context(|| logs(&fixture))?;
 
-    fixture.address = gateways[0];
     fixture.apply(&Workload::default().yaml())?;
-    fixture.wait_known("fibonacci")?;
     for gateway in &gateways {
+        // Each gateway has its own watch.
+        fixture.address = *gateway;
+        fixture.wait_known("fibonacci")?;
         assert_eq!(
             http1::post(*gateway, "/async-function/fibonacci/hello/x", b"")?.status,
             202

@@ -4,24 +4,33 @@ on:
   merge_group:
   push:
     branches: [main]
+  workflow_call:
 permissions:
   contents: read
 concurrency:
-  group: ci-${{ github.ref }}
+  group: ${{ github.workflow }}-${{ github.ref }}
   cancel-in-progress: true
 jobs:
-  quick:
-    runs-on: ubuntu-latest
+  test:
+    runs-on: ubuntu-24.04
     timeout-minutes: 30
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with:
+          persist-credentials: false
       - run: rustup toolchain install
       - run: cargo xtask test
-  # Runs as root on the project's own machine, so only for changes that a maintainer has accepted.
-  presubmit:
-    if: github.event_name != 'pull_request'
-    runs-on: [self-hosted, linux]
-    timeout-minutes: 60
+  lint:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
     steps:
-      - uses: actions/checkout@v4
-      - run: .ci/run
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with:
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
+        with:
+          init-shell: none
+      - name: Install the headers for the Kafka connector
+        run: sudo apt-get update && sudo apt-get install --yes libcurl4-openssl-dev libssl-dev
+      - run: rustup toolchain install
+      - run: cargo xtask lint

@@ -11,7 +11,9 @@ jobs:
     runs-on: [self-hosted, linux]
     timeout-minutes: 1440
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with:
+          persist-credentials: false
       - run: cargo xtask tools
       - run: cargo xtask test --soak
         env:

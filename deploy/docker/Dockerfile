@@ -10,6 +10,8 @@
 #
 # `--platform linux/amd64` or `--platform linux/arm64` selects the architecture. The build cross-compiles, and needs no emulator.
 # For that, Debian 12's buildah also needs the machine's own platform, as in `--build-arg BUILDPLATFORM=linux/amd64`.
+#
+# Releases add `--build-arg PROFILE=dist` for full link-time optimization, which takes much longer.
 
 FROM --platform=$BUILDPLATFORM rust:1.95.0-slim-bookworm AS toolchain
 # The cache mount at /cache keeps downloaded and compiled dependencies between builds.
@@ -32,18 +34,26 @@ RUN dpkg --add-architecture $TARGETARCH \
 ENV CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_LINKER=x86_64-linux-gnu-gcc
 ENV CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc
 
+ARG PROFILE=release
+# Only profilers need the line tables of that profile.
+ENV CARGO_PROFILE_DIST_DEBUG=false
+
+# cargo-auditable records each binary's crates in it, where scanners and the SBOM find them. The base images list their
+# Debian packages.
+#
 # One command builds all binaries, so that each dependency is compiled once. Cargo compares modification times, and
 # without `touch` it could take the cached build of another checkout for a build of this one.
 COPY . .
 RUN --mount=type=cache,id=slimfaas,target=/cache,sharing=locked \
     cpu=$(dpkg-architecture --host-arch $TARGETARCH --query DEB_HOST_GNU_CPU) \
+    && cargo install --locked --debug cargo-auditable@0.7.7 \
     && export CC=$cpu-linux-gnu-gcc CXX=$cpu-linux-gnu-g++ HOST_CC=gcc HOST_CXX=g++ \
     && export PKG_CONFIG_ALLOW_CROSS=1 PKG_CONFIG_LIBDIR=/usr/lib/$cpu-linux-gnu/pkgconfig \
     && find slimfaas-gateway slimfaas-ebpf -type f -exec touch {} + \
-    && cargo build --release --locked --target $cpu-unknown-linux-gnu \
+    && cargo auditable build --profile $PROFILE --locked --target $cpu-unknown-linux-gnu \
         --package slimfaas-gateway --package slimfaas-agent --package slimfaas-kafka \
-    && mkdir /out \
-    && cd /cache/target/$cpu-unknown-linux-gnu/release \
+    && mkdir /out /out/store \
+    && cd /cache/target/$cpu-unknown-linux-gnu/$PROFILE \
     && cp slimfaas slimfaas-agent slimfaas-kafka /out
 
 # The eBPF programs are the same for both architectures. They need Debian's Rust compiler, and its version of LLVM.
@@ -89,6 +99,8 @@ ENTRYPOINT ["/usr/bin/slimfaas", "example-function"]
 # The last stage is the default target.
 FROM --platform=$TARGETPLATFORM gcr.io/distroless/cc-debian12:nonroot AS slimfaas
 COPY --from=binaries /out/slimfaas /usr/bin/slimfaas
+# The store's default directory, so that a gateway starts without a volume.
+COPY --from=binaries --chown=65532:65532 /out/store /var/lib/slimfaas
 LABEL org.opencontainers.image.title="SlimFaas" org.opencontainers.image.licenses="MIT"
 EXPOSE 5000
 ENTRYPOINT ["/usr/bin/slimfaas"]

@@ -5,19 +5,15 @@ use std::path::PathBuf;
 
 use anyhow::{Result, ensure};
 
-use crate::architecture::Architecture;
-use crate::cargo::{BINARY, CONNECTOR_BINARY, build_optimized, optimized_build, target_dir};
-use crate::dist;
-use crate::packages::{path_variable, run};
-
-const ALL: [&str; 3] = ["slimfaas", "slimfaas-agent", "slimfaas-kafka"];
+use crate::cargo::{BINARY, CONNECTOR_BINARY, build_optimized};
+use crate::packages::path_variable;
 
 /// The profile with which binaries are built.
 #[derive(Clone, Copy)]
 pub enum Build {
-    /// The profile for tests: optimized, in a fifth of the build time of `Dist`.
+    /// The profile for tests: optimized, and faster to build than `Dist`.
     Release,
-    /// The profile for images and benchmarks; see [`dist`].
+    /// The profile for releases and benchmarks, with full link-time optimization.
     Dist,
 }
 
@@ -25,7 +21,7 @@ impl Build {
     fn cargo_profile(self) -> &'static str {
         match self {
             Self::Release => "release",
-            Self::Dist => dist::DIST,
+            Self::Dist => "dist",
         }
     }
 }
@@ -47,35 +43,8 @@ pub fn gateway_binary(build: Build) -> Result<PathBuf> {
 pub fn gateway_and_agent() -> Result<PathBuf> {
     match path_variable(BINARY) {
         Some(_) => gateway_binary(Build::Release),
-        None => build_optimized("release", &["slimfaas", "slimfaas-agent"], ""),
+        None => build_optimized("release", &["slimfaas", "slimfaas-agent"]),
     }
-}
-
-/// Builds the gateway, the agent and the Kafka connector for a release, and returns their
-/// directory. It uses neither a binary that a variable names, nor an earlier PGO profile.
-pub fn build_all(build: Build, architecture: Architecture) -> Result<PathBuf> {
-    let profile = build.cargo_profile();
-
-    // A PGO profile fits only the architecture that recorded it.
-    if architecture != Architecture::HOST {
-        let mut command = optimized_build(profile, &ALL, "");
-        architecture.select(&mut command);
-        run(&mut command)?;
-        return Ok(target_dir().join(architecture.rust_target()).join(profile));
-    }
-
-    match build {
-        Build::Release => {
-            build_optimized(profile, &ALL, "")?;
-        }
-        Build::Dist => {
-            let [gateway, others @ ..] = ALL;
-            dist::discard_profile()?;
-            dist::build(gateway)?;
-            build_optimized(profile, &others, "")?;
-        }
-    }
-    Ok(target_dir().join(profile))
 }
 
 /// Returns the agent beside the gateway that [`BINARY`] names, or builds one.
@@ -104,8 +73,5 @@ fn binary_beside(name: &str, build: Build) -> Result<PathBuf> {
 }
 
 fn build_binary(name: &str, build: Build) -> Result<PathBuf> {
-    match build {
-        Build::Release => build_optimized("release", &[name], ""),
-        Build::Dist => dist::build(name),
-    }
+    build_optimized(build.cargo_profile(), &[name])
 }

@@ -60,15 +60,8 @@ pub fn in_repository(binary: &Path) -> Command {
     command
 }
 
-/// Builds `binaries` for this machine with a Cargo profile and additional compiler `flags`; returns
-/// the path of the first.
-pub(crate) fn build_optimized(profile: &str, binaries: &[&str], flags: &str) -> Result<PathBuf> {
-    run(&mut optimized_build(profile, binaries, flags))?;
-    Ok(target_dir().join(profile).join(binaries[0]))
-}
-
-/// Returns the Cargo command of [`build_optimized`].
-pub(crate) fn optimized_build(profile: &str, binaries: &[&str], flags: &str) -> Command {
+/// Builds `binaries` with a Cargo profile; returns the path of the first.
+pub(crate) fn build_optimized(profile: &str, binaries: &[&str]) -> Result<PathBuf> {
     let mut build = cargo(&["build", "--profile", profile]);
     for binary in binaries {
         let package = match *binary {
@@ -80,6 +73,7 @@ pub(crate) fn optimized_build(profile: &str, binaries: &[&str], flags: &str) -> 
 
     // The variable replaces the flags of `.cargo/config.toml`, which only tests need.
     let inherited = std::env::var_os("RUSTFLAGS").unwrap_or_default();
-    build.env("RUSTFLAGS", format!("{} {flags}", inherited.display()));
-    build
+    run(build.env("RUSTFLAGS", inherited))?;
+
+    Ok(target_dir().join(profile).join(binaries[0]))
 }

@@ -11,7 +11,6 @@ use anyhow::{Context, Result};
 use clap::Args;
 
 use self::toolchain::Toolchain;
-pub(crate) use self::toolchain::llvm_version;
 use crate::cargo::{cargo, repository, run_package, target_dir};
 use crate::packages::{self, run};
 use crate::terminal::{line, progress};

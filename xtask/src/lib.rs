@@ -3,7 +3,6 @@
 pub mod architecture;
 pub mod binaries;
 pub mod cargo;
-pub mod dist;
 pub mod ebpf;
 pub mod interrupts;
 pub mod packages;

@@ -1,5 +1,5 @@
-//! `cargo xtask`: the commands for developing this project. `cluster`, `image`, `release`, `bench`
-//! and `sim` are separate binaries, which cargo builds when they are first run.
+//! `cargo xtask`: the commands for developing this project. `cluster`, `image`, `bench` and `sim`
+//! are separate binaries, which cargo builds when they are first run.
 #![expect(
     clippy::disallowed_methods,
     reason = "development tools read the environment and the clock directly"
@@ -16,13 +16,13 @@ use anyhow::{Context, Result};
 use clap::{Args, Parser, Subcommand};
 use xtask::cargo::run_package;
 use xtask::tools::{self, ToolSet};
-use xtask::{dist, ebpf, terminal};
+use xtask::{ebpf, terminal};
 
 #[derive(Parser)]
 #[command(
     name = "xtask",
     bin_name = "cargo xtask",
-    about = "Tests, benchmarks and releases SlimFaas",
+    about = "Tests and benchmarks SlimFaas",
     disable_help_subcommand = true
 )]
 struct XtaskArguments {
@@ -34,6 +34,8 @@ struct XtaskArguments {
 enum XtaskCommand {
     /// Run the unit tests, short simulations, and a black-box test of each feature
     Test(test::TestOptions),
+    /// Run rustfmt, tidy, cargo-deny, clippy and rustdoc, and check the book and the workflows
+    Lint,
     /// Check pure modules, import cycles, shared fields, file layout and the names in ARCHITECTURE.md
     Tidy,
     /// Simulate clusters with fault injection, one for each seed
@@ -50,19 +52,14 @@ enum XtaskCommand {
         #[arg(default_value = "all")]
         set: ToolSet,
     },
-    /// Build the gateway and the node agent for release, with profile-guided optimization
-    Dist(dist::DistOptions),
     /// Build the eBPF programs of the node agent and verify them with this machine's kernel
     BuildEbpf(ebpf::EbpfOptions),
     /// Run a Kubernetes cluster on this machine, without Docker; needs root
     #[command(disable_help_flag = true)]
     Cluster(ForwardedArguments),
-    /// Build the container images without Docker
+    /// Build the container images for tests, without Docker
     #[command(disable_help_flag = true)]
     Image(ForwardedArguments),
-    /// Build archives and images for amd64 and arm64, charts, manifests, an SBOM and checksums
-    #[command(disable_help_flag = true)]
-    Release(ForwardedArguments),
 }
 
 /// Arguments of another binary; `--help` lists them.
@@ -91,16 +88,15 @@ fn run(command: XtaskCommand) -> Result<bool> {
 
     match command {
         XtaskCommand::Test(options) => test::run(&options),
+        XtaskCommand::Lint => Ok(test::lint()),
         XtaskCommand::Tidy => tidy::run().map(|()| true),
         XtaskCommand::Tools { set } => install_tools(set).map(|()| true),
-        XtaskCommand::Dist(options) => dist::run_command(&options).map(|()| true),
         XtaskCommand::BuildEbpf(options) => ebpf::build_and_verify(&options).map(|()| true),
         XtaskCommand::Sim(arguments) => arguments.run(&mut test::simulation::of_clusters()),
         XtaskCommand::SleepSim(arguments) => arguments.run(&mut test::simulation::of_groups()),
         XtaskCommand::Bench(arguments) => arguments.run(&mut run_package("slimfaas-bench")),
         XtaskCommand::Cluster(arguments) => arguments.run(&mut run_package(CLUSTER_TOOL)),
         XtaskCommand::Image(arguments) => arguments.run(run_package(CLUSTER_TOOL).arg("image")),
-        XtaskCommand::Release(arguments) => arguments.run(run_package(CLUSTER_TOOL).arg("release")),
     }
 }
 

@@ -84,6 +84,14 @@ pub(crate) fn run(options: &TestOptions) -> Result<bool> {
     Ok(steps.print_summary())
 }
 
+/// Runs the lints of the presubmit, which need no root. Returns whether all passed.
+pub(crate) fn lint() -> bool {
+    let steps = Steps::new();
+    lints::run(&steps);
+    lints::clippy_and_rustdoc(&steps);
+    steps.print_summary()
+}
+
 /// Raises the soft limit of open files to the hard limit. The loopback suite runs in one process,
 /// and needs more than the 1,024 that most users start with.
 fn raise_open_file_limit() -> Result<()> {

@@ -8,6 +8,7 @@ mod modules;
 mod purity;
 mod source;
 mod style;
+mod workflows;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -66,6 +67,7 @@ pub(crate) fn run() -> Result<()> {
     let mut findings = Vec::new();
     for (file, text) in &files {
         style::check(file, text, &mut findings);
+        workflows::check(file, text, &mut findings);
     }
     style::check_unsafe_list(&names, &mut findings);
     layout::check(&files, &mut findings);

@@ -97,7 +97,6 @@ const NOT_IN_PRESUBMIT: &[&str] = &[
     "argocd",
     "axe.js",
     "chromium",
-    "crane",
     "cross-rustc",
     "docker-compose",
     "dockerd",
@@ -118,7 +117,6 @@ const NOT_IN_PRESUBMIT: &[&str] = &[
     "promqlcheck",
     "python-applications",
     "sidekiq",
-    "syft",
     "valgrind",
     "valkey-server",
     "wstest",
@@ -129,7 +127,7 @@ const NOT_IN_PRESUBMIT: &[&str] = &[
 pub enum ToolSet {
     /// The tools of `test --part presubmit`
     Presubmit,
-    /// The tools of `test --all`, and of releases
+    /// The tools of `test --all`
     All,
 }
 

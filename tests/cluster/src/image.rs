@@ -1,6 +1,6 @@
-//! `cargo xtask image`: container images of this repository's binaries, without Docker, as archives
-//! for `docker load` and `ctr images import`. `deploy/docker/Dockerfile` builds the same images
-//! with Docker.
+//! `cargo xtask image`: container images of this repository's binaries for tests, as archives for
+//! `docker load` and `ctr images import`. They need neither Docker nor a registry, and contain this
+//! machine's libraries. Released images come from `deploy/docker/Dockerfile`.
 //!
 //! The same sources give the same bytes: owners, times and the order of files are fixed.
 
@@ -14,7 +14,7 @@ use anyhow::{Context, Result, bail};
 use clap::ValueEnum;
 use serde_json::json;
 use xtask::architecture::Architecture;
-use xtask::binaries::{Build, agent_binary, build_all, connector_binary, gateway_binary};
+use xtask::binaries::{Build, agent_binary, connector_binary, gateway_binary};
 use xtask::cargo::{repository, target_dir};
 use xtask::ebpf;
 use xtask::packages::{output, run};
@@ -29,7 +29,10 @@ const READABLE: u32 = 0o644;
 /// its own directory.
 const CA_BUNDLE: &str = "/etc/ssl/certs/ca-certificates.crt";
 /// The UID and GID of distroless images.
-const NONROOT: &str = "65532:65532";
+const NONROOT: u32 = 65532;
+const ROOT: u32 = 0;
+/// The default directory of the gateway's store.
+const STORE: &str = "var/lib/slimfaas";
 
 const BYTES_PER_MIB: f64 = 1024.0 * 1024.0;
 
@@ -92,8 +95,8 @@ impl ImageName {
 
     /// The agent is root: it loads eBPF programs, and Kubernetes cannot grant capabilities to
     /// processes of other users.
-    fn user(self) -> &'static str {
-        if self == Self::Agent { "0:0" } else { NONROOT }
+    fn user(self) -> u32 {
+        if self == Self::Agent { ROOT } else { NONROOT }
     }
 
     fn needs_base_layer(self) -> bool {
@@ -125,20 +128,9 @@ pub(crate) fn build_for_tests(profile: Build) -> Result<TestImages> {
 
 /// Builds images for this machine with the tag `dev`; returns their archives.
 pub(crate) fn build(names: &[ImageName], profile: Build) -> Result<Vec<PathBuf>> {
-    let contents = ImageContents::for_this_machine(names, profile)?;
-    build_into(names, &contents, &target_dir().join("images"), |name| {
-        format!("{name}:dev")
-    })
-}
+    let contents = ImageContents::find_or_build(names, profile)?;
 
-/// Builds images in the directory `output_dir`. `reference` adds the registry and the tag to a
-/// name. Returns the paths of the archives.
-pub(crate) fn build_into(
-    names: &[ImageName],
-    contents: &ImageContents,
-    output_dir: &Path,
-    reference: impl Fn(&str) -> String,
-) -> Result<Vec<PathBuf>> {
+    let output_dir = &target_dir().join("images");
     fs::create_dir_all(output_dir)
         .with_context(|| format!("cannot create {}", output_dir.display()))?;
     let scratch = tempfile::tempdir_in(output_dir)?;
@@ -159,40 +151,27 @@ pub(crate) fn build_into(
         if name.needs_base_layer() {
             layers.extend_from_slice(&base_layers);
         }
-        layers.push(pack_layer(scratch, &root)?);
+        if name == ImageName::Gateway {
+            layers.push(store_layer(scratch)?);
+        }
+        layers.push(pack_layer(scratch, &root, ".", ROOT)?);
 
-        let reference = reference(name.name());
-        let architecture = contents.architecture;
-        let archive = write_image(name, architecture, &reference, scratch, &layers, output_dir)?;
-        archives.push(archive);
+        archives.push(write_image(name, scratch, &layers, output_dir)?);
     }
     Ok(archives)
 }
 
 /// The binaries that a set of images needs.
-pub(crate) struct ImageContents {
-    architecture: Architecture,
+struct ImageContents {
     gateway: Option<PathBuf>,
     agent: Option<PathBuf>,
     connector: Option<PathBuf>,
 }
 
 impl ImageContents {
-    /// Builds the binaries of all images.
-    pub(crate) fn for_release(profile: Build, architecture: Architecture) -> Result<Self> {
-        let dir = build_all(profile, architecture)?;
-        Ok(Self {
-            architecture,
-            gateway: Some(dir.join(ImageName::Gateway.name())),
-            agent: Some(dir.join(ImageName::Agent.name())),
-            connector: Some(dir.join(ImageName::Kafka.name())),
-        })
-    }
-
     /// Finds or builds the binaries that these images need.
-    fn for_this_machine(names: &[ImageName], profile: Build) -> Result<Self> {
+    fn find_or_build(names: &[ImageName], profile: Build) -> Result<Self> {
         let mut contents = Self {
-            architecture: Architecture::HOST,
             gateway: None,
             agent: None,
             connector: None,
@@ -214,23 +193,9 @@ impl ImageContents {
     fn base_libraries(&self) -> Result<BTreeSet<String>> {
         let mut libraries = BTreeSet::new();
         for binary in self.gateway.iter().chain(&self.agent) {
-            libraries.extend(libraries_of(binary, self.architecture)?);
+            libraries.extend(libraries_of(binary)?);
         }
         Ok(libraries)
-    }
-
-    /// Copies the gateway to the file `to`, without debug information.
-    pub(crate) fn install_gateway(&self, to: &Path) -> Result<()> {
-        self.strip(self.gateway.as_ref(), to)
-    }
-
-    /// Copies a binary without debug information, which is two thirds of it.
-    fn strip(&self, binary: Option<&PathBuf>, to: &Path) -> Result<()> {
-        let binary = binary.context("the binary was not built")?;
-        run(Command::new(self.architecture.tool("strip"))
-            .args(["--strip-debug", "-o"])
-            .arg(to)
-            .arg(binary))
     }
 
     /// Puts the files of an image's top layer below `root`.
@@ -240,17 +205,17 @@ impl ImageContents {
 
         match name {
             ImageName::Pause => compile_pause(&binary)?,
-            ImageName::Gateway | ImageName::Example => self.install_gateway(&binary)?,
+            ImageName::Gateway | ImageName::Example => strip(self.gateway.as_deref(), &binary)?,
             ImageName::Kafka => {
-                self.strip(self.connector.as_ref(), &binary)?;
+                strip(self.connector.as_deref(), &binary)?;
                 // Only this binary needs OpenSSL.
-                let libraries = libraries_of(&binary, self.architecture)?;
+                let libraries = libraries_of(&binary)?;
                 for file in libraries.difference(&self.base_libraries()?) {
                     copy(Path::new(file), &below(root, file), EXECUTABLE)?;
                 }
             }
             ImageName::Agent => {
-                self.strip(self.agent.as_ref(), &binary)?;
+                strip(self.agent.as_deref(), &binary)?;
                 let object = binary.with_file_name(ebpf::OBJECT);
                 copy(&ebpf::build()?, &object, READABLE)?;
             }
@@ -264,8 +229,17 @@ fn below(root: &Path, path: &str) -> PathBuf {
     root.join(path.trim_start_matches('/'))
 }
 
-fn libraries_of(binary: &Path, architecture: Architecture) -> Result<BTreeSet<String>> {
-    parse_libraries(&output(&mut architecture.list_libraries(binary))?)
+/// Copies a binary without debug information, which is two thirds of a `dist` build.
+fn strip(binary: Option<&Path>, to: &Path) -> Result<()> {
+    let binary = binary.context("the binary was not built")?;
+    run(Command::new("strip")
+        .args(["--strip-debug", "-o"])
+        .arg(to)
+        .arg(binary))
+}
+
+fn libraries_of(binary: &Path) -> Result<BTreeSet<String>> {
+    parse_libraries(&output(Command::new("ldd").arg(binary))?)
 }
 
 /// Builds the base layer: libraries, users, name resolution and certificates, without a shell or
@@ -287,7 +261,14 @@ fn base_layer(scratch: &Path, libraries: &BTreeSet<String>) -> Result<String> {
 
     fs::create_dir(root.join("tmp"))?;
     fs::set_permissions(root.join("tmp"), fs::Permissions::from_mode(0o1777))?;
-    pack_layer(scratch, &root)
+    pack_layer(scratch, &root, ".", ROOT)
+}
+
+/// Builds a layer with only the store's directory, so that a gateway starts without a volume.
+fn store_layer(scratch: &Path) -> Result<String> {
+    let root = scratch.join("store");
+    fs::create_dir_all(root.join(STORE))?;
+    pack_layer(scratch, &root, STORE, NONROOT)
 }
 
 /// Paths in the output of `ldd`: `name => path (address)`, or `path (address)` for the loader.
@@ -332,19 +313,20 @@ fn compile_pause(binary: &Path) -> Result<()> {
         .context("cannot compile the pause binary: it needs a static C library (libc6-dev)")
 }
 
-/// Archives the content of `root` as a layer in `scratch`; returns its digest.
-fn pack_layer(scratch: &Path, root: &Path) -> Result<String> {
+/// Archives `path`, which is relative to `root`, as a layer in `scratch`; returns its digest.
+fn pack_layer(scratch: &Path, root: &Path, path: &str, owner: u32) -> Result<String> {
     let archive = scratch.join("layer");
-    pack(root, &["."], &archive)?;
+    pack(root, &[path], owner, &archive)?;
     let digest = sha256(&archive)?;
     fs::rename(&archive, scratch.join(format!("{digest}.tar")))?;
     Ok(digest)
 }
 
-pub(crate) fn pack(dir: &Path, files: &[&str], archive: &Path) -> Result<()> {
+fn pack(dir: &Path, files: &[&str], owner: u32, archive: &Path) -> Result<()> {
     let mut tar = Command::new("tar");
     tar.args(["--create", "--format=ustar", "--sort=name"]);
-    tar.args(["--owner=0", "--group=0", "--numeric-owner", "--mtime=@0"]);
+    tar.args([format!("--owner={owner}"), format!("--group={owner}")]);
+    tar.args(["--numeric-owner", "--mtime=@0"]);
     tar.arg("--file").arg(archive);
     tar.arg("--directory").arg(dir).args(files);
     run(&mut tar)
@@ -356,21 +338,17 @@ fn sha256(file: &Path) -> Result<String> {
 }
 
 /// Returns the OCI configuration of an image whose layers have these digests.
-fn image_config(
-    name: ImageName,
-    architecture: Architecture,
-    layer_digests: &[String],
-) -> serde_json::Value {
+fn image_config(name: ImageName, layer_digests: &[String]) -> serde_json::Value {
     let diff_ids: Vec<_> = layer_digests
         .iter()
         .map(|digest| format!("sha256:{digest}"))
         .collect();
 
     json!({
-        "architecture": architecture.name(),
+        "architecture": Architecture::HOST.name(),
         "os": "linux",
         "config": {
-            "User": name.user(),
+            "User": format!("{0}:{0}", name.user()),
             "Env": ["PATH=/usr/bin", format!("SSL_CERT_FILE={CA_BUNDLE}")],
             "Entrypoint": name.entrypoint(),
             "Cmd": name.default_arguments(),
@@ -388,8 +366,6 @@ fn image_config(
 /// Writes an image's archive to the directory `output_dir`.
 fn write_image(
     name: ImageName,
-    architecture: Architecture,
-    reference: &str,
     scratch: &Path,
     layer_digests: &[String],
     output_dir: &Path,
@@ -398,7 +374,7 @@ fn write_image(
     let temporary_config = scratch.join("config");
     fs::write(
         &temporary_config,
-        image_config(name, architecture, layer_digests).to_string(),
+        image_config(name, layer_digests).to_string(),
     )?;
     let digest = sha256(&temporary_config)?;
     let config_file = format!("{digest}.json");
@@ -408,6 +384,7 @@ fn write_image(
         .iter()
         .map(|layer| format!("{layer}.tar"))
         .collect();
+    let reference = format!("{}:dev", name.name());
     let manifest =
         json!([{ "Config": config_file, "RepoTags": [reference], "Layers": layer_files }]);
     fs::write(scratch.join("manifest.json"), manifest.to_string())?;
@@ -418,7 +395,7 @@ fn write_image(
     // Pack under a temporary name, so that a reader never sees an incomplete archive.
     let partial_archive = scratch.join("image");
     let archive = output_dir.join(format!("{}.tar", name.name()));
-    pack(scratch, &files, &partial_archive)?;
+    pack(scratch, &files, ROOT, &partial_archive)?;
     fs::rename(&partial_archive, &archive)?;
 
     let mebibytes = fs::metadata(&archive)?.len() as f64 / BYTES_PER_MIB;
@@ -456,16 +433,9 @@ mod tests {
         fs::create_dir(&root).expect("a new directory");
         compile_pause(&root.join("pause")).expect("it compiles");
 
-        let layer = pack_layer(scratch.path(), &root).expect("a layer");
-        let image = write_image(
-            ImageName::Pause,
-            Architecture::HOST,
-            PAUSE,
-            scratch.path(),
-            &[layer],
-            scratch.path(),
-        )
-        .expect("an image");
+        let layer = pack_layer(scratch.path(), &root, ".", ROOT).expect("a layer");
+        let image = write_image(ImageName::Pause, scratch.path(), &[layer], scratch.path())
+            .expect("an image");
         fs::read(image).expect("an archive")
     }
 

@@ -19,7 +19,6 @@ mod network;
 mod node;
 mod node_changes;
 mod processes;
-mod release;
 mod vm;
 
 use std::ffi::OsString;
@@ -95,8 +94,6 @@ enum ClusterCommand {
         /// Build only these
         names: Vec<ImageName>,
     },
-    /// Build the files of a release; the same as `cargo xtask release`
-    Release(release::ReleaseOptions),
     /// Compare the gateway with an alternative, which is built on first use; takes about 20 minutes
     Compare { comparison: ClusterComparison },
     /// Run a test command with a cluster
@@ -189,7 +186,6 @@ fn run(action: ClusterCommand) -> Result<bool> {
         }
         ClusterCommand::Start { name } => processes::restart(&dir, &name)?,
         ClusterCommand::Image { names } => build_images(&names)?,
-        ClusterCommand::Release(options) => release::build(&options)?,
         ClusterCommand::Compare { comparison } => return compare(&dir, comparison),
         ClusterCommand::RunTests {
             autoscalers,

@@ -107,7 +107,7 @@ fn check(dockerfile: &str, packages: &[Value]) -> Result<()> {
         match words[..] {
             ["FROM", .., "AS", name] => stage = name,
             ["COPY", ".", "."] => {}
-            ["COPY", from, source, destination] => {
+            ["COPY", from, .., source, destination] => {
                 require(from.trim_start_matches("--from="), source)?;
                 new_files.push(destination.to_owned());
             }
@@ -116,6 +116,9 @@ fn check(dockerfile: &str, packages: &[Value]) -> Result<()> {
             }
             ["RUN", "cargo", ref arguments @ ..] => {
                 new_files = outputs(arguments, packages).with_context(|| line.to_owned())?;
+            }
+            ["RUN", "mkdir", ref dirs @ ..] => {
+                new_files.extend(dirs.iter().copied().map(str::to_owned));
             }
             ["RUN", "cp", ref files @ .., dir] => {
                 for file in files {
@@ -140,7 +143,8 @@ fn outputs(arguments: &[&str], packages: &[Value]) -> Result<Vec<String>> {
             ensure!(source.contains(object), "xtask builds no {object}");
             Ok(vec![object.to_owned()])
         }
-        ["build", options @ ..] => {
+        ["install", ..] => Ok(Vec::new()),
+        ["auditable", "build", options @ ..] => {
             let mut files = Vec::new();
             for pair in options.windows(2).filter(|pair| pair[0] == "--package") {
                 let package = packages.iter().find(|package| package["name"] == pair[1]);

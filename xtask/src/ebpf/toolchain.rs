@@ -144,7 +144,7 @@ fn nightly_rustc(arguments: &[&str]) -> Option<String> {
 }
 
 /// Parses the major version from a line such as `LLVM version: 22.1.8`.
-pub(crate) fn llvm_version(verbose: &str) -> Option<u32> {
+fn llvm_version(verbose: &str) -> Option<u32> {
     let version = verbose
         .lines()
         .find_map(|line| line.strip_prefix("LLVM version: "))?;

@@ -10,12 +10,12 @@ use xtask::terminal::line;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Depth {
     All,
-    /// The test's `#[ignore]` refers to `--soak`.
-    Soak,
+    /// The test's `#[ignore]` refers to `--soak`, or to the workflow `nightly.yml`.
+    Separate,
 }
 
 /// Fails unless every test function is among the paths in `executed_tests`, or is reserved for
-/// `--soak`.
+/// a separate run.
 pub(super) fn check(mut executed_tests: Vec<String>) -> Result<()> {
     let root = repository();
     let files = crate::tidy::tracked_files(&root)?;
@@ -31,8 +31,8 @@ pub(super) fn check(mut executed_tests: Vec<String>) -> Result<()> {
                 .iter()
                 .position(|path| path.rsplit("::").next() == Some(name));
 
-            if depth == Depth::Soak {
-                line(&format!("left to --soak: {name} in {file}"));
+            if depth == Depth::Separate {
+                line(&format!("left to a separate run: {name} in {file}"));
             } else if let Some(index) = executed_index {
                 // One execution accounts for one function, even if several have this name.
                 executed_tests.swap_remove(index);
@@ -50,7 +50,7 @@ pub(super) fn check(mut executed_tests: Vec<String>) -> Result<()> {
     Ok(())
 }
 
-/// Returns the name of each test function in a Rust file, and whether `--all` or `--soak` runs it.
+/// Returns the name of each test function in a Rust file, and whether `--all` must run it.
 fn test_functions(text: &str) -> Vec<(&str, Depth)> {
     let mut tests = Vec::new();
     // The attributes seen since the last function, which apply to the next one.
@@ -61,9 +61,9 @@ fn test_functions(text: &str) -> Vec<(&str, Depth)> {
         if line.starts_with("#[test]") || line.starts_with("#[tokio::test") {
             is_test = true;
         }
-        // A long test names `--soak` in the reason of its `ignore` attribute.
-        if line.starts_with("#[ignore") && line.contains("--soak") {
-            depth = Depth::Soak;
+        let names_other_run = line.contains("--soak") || line.contains("nightly.yml");
+        if line.starts_with("#[ignore") && names_other_run {
+            depth = Depth::Separate;
         }
 
         let Some(name) = function_name(line) else {
@@ -106,7 +106,7 @@ mod tests {
             [
                 ("plain", Depth::All),
                 ("forgotten", Depth::All),
-                ("long", Depth::Soak)
+                ("long", Depth::Separate)
             ]
         );
     }

@@ -5,11 +5,11 @@
 //! Docker engine nor a registry. The images and the build cache stay in the target directory.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use xtask::architecture::Architecture;
 use xtask::cargo::{in_repository, repository, target_dir};
 use xtask::packages;
@@ -20,6 +20,10 @@ use super::targets::LOOPBACK;
 
 const DOCKERFILE: &str = "deploy/docker/Dockerfile";
 const GATEWAY: &str = "slimfaas";
+/// The default directory of the gateway's store.
+const STORE: &str = "var/lib/slimfaas";
+/// The user of the gateway's image.
+const NONROOT: u32 = 65532;
 
 /// The Dockerfile's targets, each with the binary in its `/usr/bin`.
 const IMAGES: [(&str, &str); 4] = [
@@ -64,6 +68,9 @@ pub(super) fn check(step: &Step, runner: &SuiteRunner, architecture: Architectur
         let launcher = builder.write_launcher(image, binary)?;
         step.check(Command::new(launcher).arg("--help"))?;
     }
+
+    let store = fs::metadata(builder.root(GATEWAY).join(STORE)).context(STORE)?;
+    ensure!(store.uid() == NONROOT, "the gateway cannot write {STORE}");
 
     if architecture == Architecture::HOST {
         let archives = IMAGES.map(|(image, _)| builder.archive(image));

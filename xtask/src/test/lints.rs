@@ -1,12 +1,22 @@
-//! The checks that need no build. Clippy and rustdoc are part of the debug build.
+//! The checks of `cargo xtask lint` and of the presubmit that run no test.
 
 use anyhow::Result;
 use xtask::cargo::{cargo, in_repository, repository, target_dir};
 use xtask::tools;
 
+use super::debug_build::DebugBuild;
 use super::steps::{Step, Steps};
 use crate::tidy;
 
+/// Builds all targets, since clippy and rustdoc are part of the debug build. Returns `None` if that
+/// fails.
+pub(super) fn clippy_and_rustdoc(steps: &Steps) -> Option<()> {
+    steps.run("clippy and rustdoc", |step| {
+        step.check(&mut DebugBuild::Workspace.build(&["--all-targets"]))
+    })
+}
+
+/// Runs the checks that need no build.
 pub(super) fn run(steps: &Steps) {
     steps.run("format", |step| {
         step.check(&mut cargo(&["fmt", "--all", "--check"]))

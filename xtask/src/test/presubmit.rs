@@ -48,9 +48,7 @@ pub(super) fn run(steps: &Steps, targets: &Targets, runner: &SuiteRunner) -> Opt
             })
         });
 
-        steps.run("clippy and rustdoc", |step| {
-            step.check(&mut BUILD.build(&["--all-targets"]))
-        })?;
+        lints::clippy_and_rustdoc(steps)?;
 
         scope.spawn(|| {
             lints::run(steps);

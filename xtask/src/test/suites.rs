@@ -13,7 +13,7 @@ use xtask::tools;
 use super::cgroup::CpuCgroup;
 use super::debug_build::{self, DebugBuild};
 use super::steps::{Step, wrap};
-use super::targets::{COMPOSE, E2E, KERNEL};
+use super::targets::{COMPOSE, E2E, KERNEL, KIND};
 
 /// Tests of hostile, malformed and slow traffic, as a nextest filterset. Both HTTP paths must pass
 /// them. The `protocol` suite is not among them, since only hyper serves HTTP/2 and WebSocket.
@@ -143,7 +143,9 @@ impl SuiteRunner {
     /// Runs the `#[ignore]` tests that need no cluster of their own, at the lengths of [`SOAK`].
     pub(super) fn run_ignored(&self, step: &Step, gateway: &Path) -> Result<()> {
         let mut tests = self.soak(gateway, "--run-ignored=only");
-        tests.arg(format!("--filterset=not ({VM_TESTS} | {KARPENTER_TESTS})"));
+        tests.arg(format!(
+            "--filterset=not ({VM_TESTS} | {KARPENTER_TESTS} | binary(={KIND}))"
+        ));
         step.tests(&mut on_a_cluster(
             step,
             &tests,

@@ -25,6 +25,7 @@ pub(super) const SUITES: &[&str] = &[
     "queue",
     KERNEL,
     E2E,
+    KIND,
 ];
 /// The suite that needs nothing but the gateway.
 pub(super) const COMPAT: &str = "compat";
@@ -38,6 +39,8 @@ pub(super) const LOOPBACK: &str = "loopback";
 pub(super) const KERNEL: &str = "kernel";
 /// The suite that needs Kubernetes.
 pub(super) const E2E: &str = "e2e";
+/// The suite that needs Docker, kind and the internet. Only `nightly.yml` runs it.
+pub(super) const KIND: &str = "kind";
 /// The tests of `tests/sim` that take minutes of CPU time.
 pub(super) const SIMULATION: &str = "simulation";
 

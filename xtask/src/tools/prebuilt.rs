@@ -44,11 +44,6 @@ pub(super) const TOOLS: &[Tool] = &[
         package: "coredns=1.8.4",
         binary: "coredns",
     },
-    Tool {
-        name: "crane",
-        package: "crane=0.21.6",
-        binary: "crane",
-    },
     // conda-forge has no standard library for macOS at the version of `rust-toolchain.toml`.
     Tool {
         name: "cross-rustc",
@@ -130,11 +125,6 @@ pub(super) const TOOLS: &[Tool] = &[
         name: "redis-server",
         package: "redis-server=8.8.0",
         binary: "redis-server",
-    },
-    Tool {
-        name: "syft",
-        package: "syft=1.44.0",
-        binary: "syft",
     },
     Tool {
         name: "traefik",

@@ -37,6 +37,7 @@ mod loopback {
     mod malformed;
     mod monitoring;
     mod names;
+    mod no_store;
     mod nodes;
     mod old_stores;
     mod openapi;

@@ -1,6 +1,8 @@
 //! The boundary between namespaces on a cluster-wide gateway. A fake API server lists pods
 //! with loopback addresses.
 
+mod plain_names;
+
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
@@ -329,7 +331,7 @@ fn a_stranger_learns_only_of_public_functions_that_it_names() -> Result<()> {
     }
 
     for (line, expected) in [
-        ("GET /status-function/internal", 200),
+        ("GET /status-function/internal.own", 200),
         ("GET /status-function/marker-public.shop", 200),
         ("GET /openapi.json?function=marker-public.shop", 200),
         ("GET /status-function/marker-public.shop/history", 404),
@@ -390,7 +392,7 @@ fn any_function_means_one_of_the_same_namespace() -> Result<()> {
 
     installation.status(SHOP, "POST /wake-function/orders.shop")?;
     installation.wait("cache wakes", || Ok(installation.was_woken("cache")))?;
-    installation.status(SHOP, "POST /wake-function/witness")?;
+    installation.status(SHOP, "POST /wake-function/witness.own")?;
     installation.wait("witness wakes", || Ok(installation.was_woken("witness")))?;
     assert!(!installation.was_woken("spy"));
     Ok(())

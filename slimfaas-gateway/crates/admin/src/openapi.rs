@@ -155,11 +155,12 @@ impl ApiDocuments {
     }
 
     /// Merges the operations that a caller may use, from the functions in `names`, or else from
-    /// each namespace that `is_listed`.
+    /// each namespace that `is_listed`. Plain names mean the namespace `home`.
     /// `is_internal` tells whether the caller may use a function's private paths. Blocks the
     /// calling thread.
     pub(crate) fn merged(
         &self,
+        home: &str,
         names: Option<&BTreeSet<&str>>,
         is_listed: impl Fn(&str) -> bool,
         is_internal: impl Fn(&Function) -> bool,
@@ -167,8 +168,8 @@ impl ApiDocuments {
         self.store.check_responsive()?;
 
         let mut functions = match names {
-            Some(names) => self.select_named(names, is_internal)?,
-            None => self.select_all(is_listed, is_internal),
+            Some(names) => self.select_named(home, names, is_internal)?,
+            None => self.select_all(home, is_listed, is_internal),
         };
         functions.retain(|function| function.spec.has_api_document());
 
@@ -237,6 +238,7 @@ impl ApiDocuments {
     /// Selects the functions in `names`. Fails if one does not exist or is hidden from the caller.
     fn select_named(
         &self,
+        home: &str,
         names: &BTreeSet<&str>,
         is_internal: impl Fn(&Function) -> bool,
     ) -> Result<Vec<SelectedFunction>, DocumentsError> {
@@ -244,7 +246,9 @@ impl ApiDocuments {
 
         let mut functions = Vec::new();
         for name in names {
-            let function = view.route(name).ok_or(DocumentsError::NoFunction)?;
+            let function = view
+                .route_from(home, name)
+                .ok_or(DocumentsError::NoFunction)?;
             let visible = self.select_if_visible(name, function, &is_internal);
             functions.push(visible.ok_or(DocumentsError::NoFunction)?);
         }
@@ -254,6 +258,7 @@ impl ApiDocuments {
     /// Selects all functions that are visible to the caller.
     fn select_all(
         &self,
+        home: &str,
         is_listed: impl Fn(&str) -> bool,
         is_internal: impl Fn(&Function) -> bool,
     ) -> Vec<SelectedFunction> {
@@ -261,10 +266,10 @@ impl ApiDocuments {
 
         let mut functions = Vec::new();
         for function in view.functions() {
-            let name = view.name_of(&function.id);
+            let name = function.id.name_from(home);
             // The name may route to another function, which the paths would then lead to.
             let owns_name = view
-                .route(&name)
+                .route_from(home, &name)
                 .is_some_and(|routed| routed.id == function.id);
             if owns_name
                 && is_listed(&function.id.namespace)

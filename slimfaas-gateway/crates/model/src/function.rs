@@ -28,6 +28,20 @@ impl FunctionId {
         }
     }
 
+    /// Returns `name.namespace`, which means this function or job for every caller.
+    pub fn qualified_name(&self) -> String {
+        format!("{}.{}", self.name, self.namespace)
+    }
+
+    /// Returns the shortest name for a caller whose plain names mean the namespace `home`.
+    pub fn name_from(&self, home: &str) -> String {
+        if *self.namespace == *home {
+            self.name.to_string()
+        } else {
+            self.qualified_name()
+        }
+    }
+
     /// Returns the id under which the store keeps one part of this workload, apart from its queue
     /// and its runs.
     pub fn part(&self, part: StoredPart) -> Self {

@@ -34,7 +34,7 @@ use crate::authorize::call::{AuthorizedCall, RequestSender};
 use crate::client::admission::SMALL_HEAD_BYTES;
 use crate::client::request_body::{BodyLimits, ClientBody, RequestBody, UnreadBody};
 use crate::client::timeouts::{Client, ClientStream};
-use crate::context::connection::Connection;
+use crate::context::connection::{Connection, Home, PeerHome};
 use crate::context::trace;
 use crate::forward::dispatch::{Forwarded, forward, server_timing};
 use crate::forward::waking_request::{self, describe_http};
@@ -229,7 +229,13 @@ fn authorize(
     view: &View,
     request: &FastPathRequest,
 ) -> Option<AuthorizedCall> {
-    let function = route::find_function(view, request.name(), request.is_by_host);
+    let home = match connection.peer_home() {
+        PeerHome::Known(home) => home,
+        PeerHome::Unknown => Home::Gateway,
+        PeerHome::Pending => return None,
+    };
+
+    let function = route::find_function(view, &home, request.name(), request.is_by_host);
     if let Some(function) = function
         && let Some(authorized) = AuthorizedCall::public(function, || request.call().path)
         && connection.passes_policies(function)

@@ -24,7 +24,7 @@ use crate::budget::body::Purpose;
 use crate::client::request_body::{BodyLimits, Buffered, ClientBody, RequestBody};
 use crate::client::shares::Destination;
 use crate::client::streams::Stream;
-use crate::context::connection::{Connection, RequestShare};
+use crate::context::connection::{Connection, Home, RequestShare};
 use crate::context::trace::{self, Trace};
 use crate::queued::{RequestedCallback, enqueue, header_list};
 use crate::rejection::Rejection;
@@ -87,6 +87,7 @@ pub struct ApiRequest<'a> {
     body: Option<ClientBody>,
     trace: &'a mut Trace,
     share: &'a Cell<RequestShare>,
+    home: Home,
 }
 
 impl ApiRequest<'_> {
@@ -135,6 +136,27 @@ impl ApiRequest<'_> {
     /// Authenticates the sender by its connection, which may take milliseconds the first time.
     pub async fn caller(&self) -> Caller {
         self.connection.caller(self.head).await
+    }
+
+    /// Makes [`Self::home`] the caller's namespace, and waits briefly for the pod of a new caller.
+    /// `succeeds_outside` tells whether an external caller would get an answer, and so must not wait.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the caller is a pod that the gateway does not know.
+    pub async fn identify_home(
+        &mut self,
+        succeeds_outside: impl Fn() -> bool,
+    ) -> Result<(), Rejection> {
+        let headers = &self.head.headers;
+        self.home = self.connection.home(headers, succeeds_outside).await?;
+        Ok(())
+    }
+
+    /// Returns the namespace that plain names mean: the gateway's, until [`Self::identify_home`].
+    pub fn home(&self) -> Arc<str> {
+        let view = self.connection.gateway().registry.view();
+        Arc::clone(self.home.namespace(&view))
     }
 
     /// Warns if the request has the headers of a proxy. Its `caller` was authorized as internal to
@@ -291,6 +313,7 @@ pub(crate) async fn serve(
         body: Some(body),
         trace: &mut outcome.trace,
         share: &share,
+        home: Home::Gateway,
     };
 
     let served = api.serve(request).await;

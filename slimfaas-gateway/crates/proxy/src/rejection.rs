@@ -135,6 +135,15 @@ pub enum Rejection {
         "the node agent had not identified this pod when it connected: try again on a new connection"
     )]
     UntaggedPod,
+    /// The caller's tag proves a pod, whose namespace the gateway needs and has not learned in time.
+    #[error("the gateway does not know the calling pod yet: try again on a new connection")]
+    UnknownPod,
+    /// The route belongs to a feature of SlimFaas (.NET) that this gateway lacks.
+    #[error(
+        "this route of SlimFaas (.NET) is not supported: the migration guide has alternatives, in \
+         docs/guides/migration.md#unsupported-features"
+    )]
+    UnsupportedRoute,
     /// The route only supports the methods in `allow`.
     #[error("this route takes {allow}")]
     MethodNotAllowed {
@@ -254,12 +263,15 @@ pub enum Rejection {
     /// The disk for queued requests is nearly full, on this node or on too many others.
     #[error("the disk is full or nearly full: run `slimfaas store status`")]
     StorageFull,
-    /// The store has no quorum, has a problem on this gateway, or is not configured.
-    #[error(
-        "the store is unavailable or not configured: run `slimfaas store status` for the reason, \
-         or add a store with the chart's persistence.enabled=true"
-    )]
+    /// The store has no quorum, or has a problem on this gateway.
+    #[error("the store is unavailable: run `slimfaas store status` for the reason")]
     QueueUnavailable,
+    /// The route needs the store, and the gateway runs without one.
+    #[error(
+        "this route needs the store, and the gateway runs without one: to add it, follow \
+         docs/reference/kubernetes.md#change-the-storage"
+    )]
+    NoStore,
     /// The orchestrator did not provide the log of a replica or a run.
     #[error("failed to read the log: the gateway's own log has the reason")]
     LogUnavailable,
@@ -434,6 +446,7 @@ impl Rejection {
             Self::StoreFull(_) => ("queue-full", 429, Gateway, Some(BUSY_SECS)),
             Self::StoreCrowded => ("queue-full", 429, Gateway, Some(BUSY_SECS)),
             Self::EventsFull { .. } => ("events-full", 429, Gateway, Some(TRANSIENT_SECS)),
+            Self::UnsupportedRoute => ("unsupported-route", 501, Client, None),
 
             // SlimFaas (.NET) answers 503 whenever a request cannot reach its function, and clients
             // rely on it.
@@ -452,11 +465,13 @@ impl Rejection {
             Self::NotListed => ("not-listed", 503, Gateway, Some(TRANSIENT_SECS)),
             Self::NotEvaluable(_) => ("not-listed", 503, Gateway, Some(TRANSIENT_SECS)),
             Self::UntaggedPod => ("not-listed", 503, Gateway, Some(TRANSIENT_SECS)),
+            Self::UnknownPod => ("not-listed", 503, Gateway, Some(TRANSIENT_SECS)),
             Self::TooManyWaiting { .. } => ("too-many-waiting", 503, Gateway, Some(BUSY_SECS)),
             Self::WakeTimeout { .. } => ("wake-timeout", 503, Gateway, Some(BUSY_SECS)),
             Self::SlotTimeout { .. } => ("slot-timeout", 503, Gateway, Some(BUSY_SECS)),
             Self::BuffersFull => ("buffers-full", 503, Gateway, Some(TRANSIENT_SECS)),
             Self::QueueUnavailable => ("queue-unavailable", 503, Gateway, Some(TRANSIENT_SECS)),
+            Self::NoStore => ("no-store", 503, Gateway, None),
             Self::LogUnavailable => ("log-unavailable", 503, Gateway, Some(TRANSIENT_SECS)),
             Self::GatewayUnreached => ("gateway-unreached", 503, Gateway, Some(TRANSIENT_SECS)),
             Self::FunctionRemoved => ("function-removed", 503, Gateway, Some(TRANSIENT_SECS)),
@@ -471,11 +486,16 @@ impl Rejection {
         }
     }
 
-    /// Returns whether the unread rest of the request body makes the connection unusable.
+    /// Returns whether the connection is unusable: because of the unread rest of the request body,
+    /// or because only a new one can be identified.
     fn closes_connection(&self) -> bool {
         matches!(
             self,
-            Self::BadRequest(_) | Self::BodyTooLarge { .. } | Self::BodyTooSlow | Self::BuffersFull
+            Self::BadRequest(_)
+                | Self::BodyTooLarge { .. }
+                | Self::BodyTooSlow
+                | Self::BuffersFull
+                | Self::UnknownPod
         )
     }
 

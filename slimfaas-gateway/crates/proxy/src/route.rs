@@ -11,12 +11,14 @@ use std::sync::Arc;
 
 use slimfaas_registry::view::{Function, View};
 
+use crate::context::connection::Home;
+
 /// Returns whether the `view` has every function that a name or a host name could belong to.
-pub(crate) fn is_listed(view: &View, name: &str, is_by_host: bool) -> bool {
+pub(crate) fn is_listed(view: &View, home: &Home, name: &str, is_by_host: bool) -> bool {
     if is_by_host {
         view.covers_host(name)
     } else {
-        view.covers_name(name)
+        view.covers_name(home.namespace(view), name)
     }
 }
 
@@ -24,13 +26,14 @@ pub(crate) fn is_listed(view: &View, name: &str, is_by_host: bool) -> bool {
 /// HTTP request for commands.
 pub(crate) fn find_function<'v>(
     view: &'v View,
+    home: &Home,
     name: &str,
     is_by_host: bool,
 ) -> Option<&'v Arc<Function>> {
     let function = if is_by_host {
         view.route_host(name)
     } else {
-        view.route(name)
+        view.route_from(home.namespace(view), name)
     };
     function.filter(|function| !function.spec.is_tcp)
 }

@@ -15,7 +15,7 @@ use crate::authorize::call::AuthorizedCall;
 use crate::authorize::callback_url;
 use crate::client::request_body::ClientBody;
 use crate::client::streams::Stream;
-use crate::context::connection::Connection;
+use crate::context::connection::{Connection, Home};
 use crate::context::stats;
 use crate::events::{Events, publish};
 use crate::forward::sync_call;
@@ -271,27 +271,42 @@ async fn authorize_call(
     head: &request::Parts,
 ) -> Result<AuthorizedCall, Rejection> {
     let registry = &connection.gateway().registry;
-    let is_listed = |view: &View| route::is_listed(view, call.name, call.is_by_host);
+    let home = if call.is_by_host {
+        Home::Gateway
+    } else {
+        let succeeds_outside = || is_public(&registry.view(), call);
+        connection.home(&head.headers, succeeds_outside).await?
+    };
+
+    let is_listed = |view: &View| route::is_listed(view, &home, call.name, call.is_by_host);
     // A Service's port exists only for a listed function.
     let was_listed = connection.service.is_some() || is_listed(&registry.view());
 
     // Private functions take this path too, so that they still look like unknown ones.
-    match authorize_by_current_view(connection, call, head).await {
+    match authorize_by_current_view(connection, &home, call, head).await {
         Err(Rejection::NotFound) if !was_listed => {}
         decision => return decision,
     }
     if !Box::pin(registry.wait_for_listing(is_listed)).await {
         return Err(Rejection::NotListed);
     }
-    authorize_by_current_view(connection, call, head).await
+    authorize_by_current_view(connection, &home, call, head).await
+}
+
+/// Returns whether an external caller may make this call.
+fn is_public(view: &View, call: &FunctionCall<'_>) -> bool {
+    route::find_function(view, &Home::Gateway, call.name, call.is_by_host)
+        .and_then(|function| AuthorizedCall::public(function, || call.path.clone()))
+        .is_some()
 }
 
 async fn authorize_by_current_view(
     connection: &Connection,
+    home: &Home,
     call: &FunctionCall<'_>,
     head: &request::Parts,
 ) -> Result<AuthorizedCall, Rejection> {
-    let mut function = called_function(connection, call, head.version);
+    let mut function = called_function(connection, home, call, head.version);
 
     // A function whose NetworkPolicies reject the caller looks like an unknown one.
     if let Some(called) = &function
@@ -332,12 +347,13 @@ async fn authorize_by_current_view(
 /// Finds the function of a call. On the port of a Service, also counts the call.
 fn called_function(
     connection: &Connection,
+    home: &Home,
     call: &FunctionCall<'_>,
     version: Version,
 ) -> Option<Arc<Function>> {
     let Some(service) = &connection.service else {
         let view = connection.gateway().registry.view();
-        return route::find_function(&view, call.name, call.is_by_host).cloned();
+        return route::find_function(&view, home, call.name, call.is_by_host).cloned();
     };
 
     let function = connection.service_function()?;

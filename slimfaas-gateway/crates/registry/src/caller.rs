@@ -94,6 +94,17 @@ pub trait CallerIndex: Send + Sync + 'static {
         false
     }
 
+    /// Returns whether a namespace other than the gateway's has opted in, even if it is not listed
+    /// or not evaluable.
+    fn is_tenant(&self, _namespace: &str) -> bool {
+        false
+    }
+
+    /// Returns whether a pod of any tenant may run without its address being known yet.
+    fn awaits_tenant_addresses(&self) -> bool {
+        false
+    }
+
     /// Evaluates the NetworkPolicies of the caller and of the function.
     fn check_policies(&self, _query: PolicyQuery<'_>) -> PolicyVerdict {
         PolicyVerdict::ALLOW

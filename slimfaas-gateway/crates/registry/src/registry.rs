@@ -162,12 +162,12 @@ impl Registry {
         self.listing_changed.notify_waiters();
     }
 
-    /// Returns whether a view is `complete_enough`. Waits briefly for one, if lists are in progress.
+    /// Returns whether a view is `complete_enough`. Waits briefly for the first list.
     pub async fn wait_for_listing(&self, complete_enough: impl Fn(&View) -> bool) -> bool {
         let waiting = async {
             loop {
                 let changed = self.listing_changed.notified();
-                if complete_enough(&self.view()) || !self.view().listing().is_in_progress() {
+                if complete_enough(&self.view()) || self.view().has_started() {
                     return;
                 }
                 changed.await;
@@ -694,7 +694,10 @@ mod tests {
         assert!(view.route_host("www.own.apps.example").is_none());
         assert_eq!(view.route("a.b").unwrap().id, other);
         assert_eq!(owner(&registry), Some(id("blog")));
-        assert_eq!(view.function_or_member("www.own").unwrap().id, id("www"));
+        assert_eq!(
+            view.function_or_member("own", "www.own").unwrap().id,
+            id("www")
+        );
     }
 
     #[test]

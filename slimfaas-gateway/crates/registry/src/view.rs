@@ -108,22 +108,27 @@ impl View {
         shard.retain(|(_, function)| function.id != *id);
     }
 
-    /// Resolves the case-sensitive name after `/function/`: `name` in the gateway's own namespace,
-    /// `name.namespace` in any. A function `a.b` in the own namespace shadows `a` in namespace `b`.
-    /// A member without routes is not found, and shadows nothing.
+    /// Resolves a name like [`Self::route_from`] the gateway's own namespace, as for an operator.
     pub fn route(&self, name: &str) -> Option<&Arc<Function>> {
-        self.find(&self.own_namespace, name).or_else(|| {
+        self.route_from(&self.own_namespace, name)
+    }
+
+    /// Resolves the case-sensitive name after `/function/`: `name` in the caller's `home` namespace,
+    /// `name.namespace` in any. A function `a.b` in `home` shadows `a` in namespace `b`.
+    /// A member without routes is not found, and shadows nothing.
+    pub fn route_from(&self, home: &str, name: &str) -> Option<&Arc<Function>> {
+        self.find(home, name).or_else(|| {
             // Names may contain dots, namespaces may not.
             let (name, namespace) = name.rsplit_once('.')?;
             self.find(namespace, name)
         })
     }
 
-    /// Resolves a name like [`Self::route`], or else as that of a member without routes. Only for
+    /// Resolves a name like [`Self::route_from`], or else as that of a member without routes. Only for
     /// callers who may see members, and never to forward a request.
-    pub fn function_or_member(&self, name: &str) -> Option<&Arc<Function>> {
-        self.route(name)
-            .or_else(|| self.function(&FunctionId::new(&self.own_namespace, name)))
+    pub fn function_or_member(&self, home: &str, name: &str) -> Option<&Arc<Function>> {
+        self.route_from(home, name)
+            .or_else(|| self.function(&FunctionId::new(home, name)))
             .or_else(|| {
                 let (name, namespace) = name.rsplit_once('.')?;
                 self.function(&FunctionId::new(namespace, name))
@@ -167,11 +172,11 @@ impl View {
         *self.listing != Listing::Nothing
     }
 
-    /// Returns whether a `name` that [`Self::route`] does not find belongs to no function.
-    pub fn covers_name(&self, name: &str) -> bool {
+    /// Returns whether a `name` that [`Self::route_from`] does not find belongs to no function.
+    pub fn covers_name(&self, home: &str, name: &str) -> bool {
         let namespace = match name.rsplit_once('.') {
             Some((_, namespace)) => namespace,
-            None => &self.own_namespace,
+            None => home,
         };
         self.listing.covers(namespace)
     }
@@ -179,12 +184,12 @@ impl View {
     /// Returns whether a `host` that [`Self::route_host`] does not find belongs to no function.
     pub fn covers_host(&self, host: &str) -> bool {
         // A function of any namespace may list the host.
-        if self.listing.is_in_progress() {
+        if !self.has_started() {
             return false;
         }
 
         let labels = self.host_rules.function_labels(host);
-        labels.is_none_or(|labels| self.covers_name(labels))
+        labels.is_none_or(|labels| self.covers_name(&self.own_namespace, labels))
     }
 
     /// Returns which host names belong to functions.
@@ -194,11 +199,7 @@ impl View {
 
     /// Returns the name by which [`Self::route`] finds the function.
     pub fn name_of(&self, id: &FunctionId) -> String {
-        if id.namespace == self.own_namespace {
-            id.name.to_string()
-        } else {
-            format!("{}.{}", id.name, id.namespace)
-        }
+        id.name_from(&self.own_namespace)
     }
 
     /// Looks up a function or a member by id.

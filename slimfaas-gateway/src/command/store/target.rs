@@ -112,7 +112,7 @@ impl StoreTarget {
             StatusCode::OK => Ok(body),
             // The gateway hides these routes from callers without the token.
             StatusCode::NOT_FOUND => {
-                bail!("the gateway at {url} rejects the admin token, or has no store")
+                bail!("the gateway at {url} rejects the admin token")
             }
             _ => {
                 let detail = received::error_detail(body);
@@ -189,8 +189,8 @@ impl LocalTarget {
             .clone()
             .or_else(|| config.store_directory.clone())
             .context(
-                "no store is configured: select it with --directory, or set the chart's \
-                 persistence.enabled=true",
+                "no store is configured: select it with --directory, or add one as in \
+                 docs/reference/kubernetes.md#change-the-storage",
             )
     }
 }

@@ -139,7 +139,6 @@ const HIDEABLE_ROUTES: &[Route] = &[
     route("GET /wake-function/app", DONE, FunctionCallers, WAKE),
     route("GET /status-jobs", "export", JobCallers, STATUS),
     route("GET /jobs/status", "export", JobCallers, STATUS),
-    route("GET /job/export", OK, JobCallers, STATUS),
 ];
 
 #[rustfmt::skip]
@@ -199,6 +198,7 @@ const ROUTES: &[Route] = &[
     route("GET /data/dead-letters/app/messages/{letter}/body", OK, Internal, ADMINISTER),
     route("POST /data/dead-letters/app/messages/{letter}/requeue", ACCEPTED, Internal, ADMINISTER),
     route("DELETE /data/dead-letters/app/messages/{letter}", DONE, Internal, ADMINISTER),
+    route("GET /job/export", OK, JobCallers, STATUS),
     route("POST /job/export", ACCEPTED, JobCallers, ADMINISTER).with_body("{}"),
     route("GET /job/export/{run}/logs", OK, JobCallers, ADMINISTER),
     route("DELETE /job/export/{run}", OK, JobOwner, ADMINISTER),

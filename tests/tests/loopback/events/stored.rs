@@ -306,11 +306,7 @@ fn rejects_stored_events_without_a_store() -> Result<()> {
 
     let answer = publish(&gateway, TARGET, "", b"x")?;
     assert_eq!(answer.status, 503);
-    assert!(
-        answer.text().contains("queue-unavailable"),
-        "{}",
-        answer.text()
-    );
+    assert!(answer.text().contains("no-store"), "{}", answer.text());
     assert_eq!(
         publish(&gateway, "/publish-event/secret", "", b"x")?.status,
         404

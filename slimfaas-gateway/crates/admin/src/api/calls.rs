@@ -97,7 +97,7 @@ pub(super) async fn handle(
     route: CallRoute<'_>,
 ) -> Result<Response<Body>, Rejection> {
     let (id, secret) = call::parse_segment(route.call).ok_or(Rejection::NotFound)?;
-    let store = api.store.as_ref().ok_or(Rejection::NotFound)?;
+    let store = api.store()?;
 
     let found = find(store, id, secret).await?;
     let mut cors = authorize(api, store, request, id, &found).await?;
@@ -180,8 +180,8 @@ async fn authorize(
         .function_of(number)
         .ok_or(Rejection::QueueUnavailable)?;
 
-    let name = api.registry.view().name_of(&owner);
-    let is_listed = |view: &View| view.function(&owner).is_some() || view.covers_name(&name);
+    let is_listed =
+        |view: &View| view.function(&owner).is_some() || view.listing().covers(&owner.namespace);
     if !api.registry.wait_for_listing(is_listed).await {
         return Err(Rejection::NotListed);
     }

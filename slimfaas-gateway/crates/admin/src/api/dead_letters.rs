@@ -223,7 +223,7 @@ async fn read<T: Send + 'static>(
     api: &Api,
     work: impl FnOnce(&DeadLetterReader) -> Result<T, Rejection> + Send + 'static,
 ) -> Result<T, Rejection> {
-    let store = api.store.clone().ok_or(Rejection::QueueUnavailable)?;
+    let store = api.store()?.clone();
     catch_up(&store).await?;
 
     let revision = store.status().applied;

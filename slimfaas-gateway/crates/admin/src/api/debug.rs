@@ -63,13 +63,14 @@ impl DebugQuery {
         self,
         registry: &Registry,
         samples: &SampleReader,
+        home: &str,
         visible: Vec<FunctionId>,
     ) -> Result<f64, DebugQueryError> {
         let at = self.evaluation_time();
         let source = self.source.filter(|name| !name.is_empty());
 
         let functions = match self.function.filter(|name| !name.is_empty()) {
-            Some(name) => match registry.view().function_or_member(&name) {
+            Some(name) => match registry.view().function_or_member(home, &name) {
                 Some(function) if visible.contains(&function.id) => vec![function.id.clone()],
                 _ => return Err(DebugQueryError::UnknownFunction),
             },
@@ -111,10 +112,13 @@ pub(super) async fn evaluate(
 
     let registry = Arc::clone(&api.registry);
     let samples = api.samples.clone();
+    let home = request.home();
     let result = api
         .threads
         .query
-        .run(move || Ok(query.and_then(|query| query.evaluate(&registry, &samples, visible))))
+        .run(
+            move || Ok(query.and_then(|query| query.evaluate(&registry, &samples, &home, visible))),
+        )
         .await?;
 
     Ok(query_response(result))

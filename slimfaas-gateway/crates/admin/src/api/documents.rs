@@ -33,13 +33,14 @@ pub(super) async fn handle(
     let is_operator = api.tokens.access(request.head) > Access::None;
     let caller = request.caller().await;
     let audience = access::audience(api, request).await;
-    let documents = Arc::clone(api.documents.as_ref().ok_or(Rejection::QueueUnavailable)?);
+    let documents = Arc::clone(api.documents.as_ref().ok_or(Rejection::NoStore)?);
     let selection = percent::parameter(request.target.query(), "function").map(String::from);
 
+    let home = request.home();
     let selected_names = parse_names(selection.as_deref().unwrap_or_default());
     if !selected_names
         .iter()
-        .all(|name| api.registry.view().covers_name(name))
+        .all(|name| api.registry.view().covers_name(&home, name))
     {
         return Err(Rejection::NotListed);
     }
@@ -49,7 +50,7 @@ pub(super) async fn handle(
     let merging = api.threads.merge.run(move || {
         let names = selection.as_deref().map(parse_names);
         let is_listed = |namespace: &str| audience.lists_namespace(namespace);
-        let merged = documents.merged(names.as_ref(), is_listed, |function| {
+        let merged = documents.merged(&home, names.as_ref(), is_listed, |function| {
             is_operator || visibility::is_internal(&caller, &function.id, &function.spec)
         });
         merged.map_err(documents_rejection)

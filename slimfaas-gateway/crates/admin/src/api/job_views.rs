@@ -171,7 +171,12 @@ fn ticks(unix_ms: u64) -> i64 {
 }
 
 /// Lists the jobs that `audience` sees, by name.
-pub(super) fn status(jobs: &Jobs, view: &JobsView, audience: &Audience) -> Vec<JobStatus> {
+pub(super) fn status(
+    jobs: &Jobs,
+    view: &JobsView,
+    audience: &Audience,
+    home: &str,
+) -> Vec<JobStatus> {
     let observed_runs = jobs.runner.runs().borrow().clone().unwrap_or_default();
     let mut runs_by_job: BTreeMap<&FunctionId, Vec<(RunId, &JobRun)>> = BTreeMap::new();
     for (id, run) in in_order(view) {
@@ -185,7 +190,7 @@ pub(super) fn status(jobs: &Jobs, view: &JobsView, audience: &Audience) -> Vec<J
         }
 
         let runs = runs_by_job.remove(&id).unwrap_or_default();
-        let status = job_status(jobs, &id, &definition, view, &runs, &observed_runs);
+        let status = job_status(&id, home, &definition, view, &runs, &observed_runs);
 
         if audience.sees_private_jobs(&id.namespace) {
             statuses.push(status);
@@ -209,8 +214,8 @@ fn without_private_names(mut status: JobStatus) -> JobStatus {
 /// Describes a job. `runs` are its runs in the store, and `observed_runs` is what the orchestrator
 /// reports about all runs.
 fn job_status(
-    jobs: &Jobs,
     id: &FunctionId,
+    home: &str,
     definition: &JobDefinition,
     view: &JobsView,
     runs: &[(RunId, &JobRun)],
@@ -228,7 +233,7 @@ fn job_status(
 
     let spec = &definition.spec;
     JobStatus {
-        name: jobs.definitions.display_name(id),
+        name: id.name_from(home),
         visibility: spec.visibility,
         image: spec.image.clone(),
         images_whitelist: spec.images_whitelist.clone(),

@@ -10,6 +10,7 @@ use http::{HeaderName, HeaderValue, Method, Response, StatusCode};
 use slimfaas_api::jobs::{CreatedId, JobStatus};
 use slimfaas_api::queue::ChangedCount;
 use slimfaas_config::jobs::is_name;
+use slimfaas_dispatch::jobs::definitions::Definitions;
 use slimfaas_dispatch::jobs::handle::{Jobs, Stored, Submitter};
 use slimfaas_dispatch::jobs::resolve::{Requester, resolve};
 use slimfaas_dispatch::queue::{idempotency_key, store_rejection};
@@ -196,9 +197,10 @@ async fn list_jobs(api: &Api, request: &ApiRequest<'_>) -> Result<Vec<JobStatus>
     };
     catch_up(&jobs.store).await?;
 
+    let home = request.home();
     let read = api.threads.read.run(move || {
         let view = jobs.store.jobs().map_err(store_rejection)?;
-        Ok(job_views::status(&jobs, &view, &audience))
+        Ok(job_views::status(&jobs, &view, &audience, &home))
     });
     read.await
 }
@@ -275,7 +277,7 @@ impl<'a> JobHandler<'a> {
         name: &str,
     ) -> Result<Self, Rejection> {
         let jobs = api.jobs.as_ref().ok_or(Rejection::NotFound)?;
-        let job = parse_name(jobs, name)?;
+        let job = parse_name(&request.home(), name)?;
 
         Ok(Self {
             api,
@@ -477,19 +479,15 @@ impl<'a> JobHandler<'a> {
         response
     }
 
-    /// Lists the runs. Like `/jobs/status`, the list is public unless private jobs are hidden.
+    /// Lists the runs. An ingress routes this path, so a private job looks like an unknown one.
     async fn list_runs(&self, request: &ApiRequest<'_>) -> Result<Response<Body>, Rejection> {
-        let audience = access::audience(self.api, request).await;
-        let is_authorized = self.authorize().is_ok();
-        if !is_authorized && !audience.sees_private_jobs(&self.job.namespace) {
-            return Err(self.unknown_job());
-        }
-
-        // Internal callers also see the reasons of runs whose definition was removed.
-        let detail = if is_authorized || self.requester() == Requester::Inside {
+        // Internal callers also see the runs of a job whose definition was removed.
+        let detail = if self.authorize().is_ok() || self.requester() == Requester::Inside {
             self.detail()
-        } else {
+        } else if access::is_operator(self.api, request) {
             RunDetail::StatusOnly
+        } else {
+            return Err(self.unknown_job());
         };
 
         let runs = self.read(move |jobs, job| job_views::runs(jobs, job, detail));
@@ -554,8 +552,8 @@ impl<'a> JobHandler<'a> {
         }
     }
 
-    /// Streams the output of a run. The log is empty if the run is still queued, or if the
-    /// orchestrator has no output for it.
+    /// Streams the output of a run. The log is empty until the run has a pod, and an error if
+    /// the pod of a finished run is gone.
     async fn read_logs(&self, id: &str, query: Option<&str>) -> Result<Response<Body>, Rejection> {
         self.authorize()?;
         let (id, stored) = self.find_run(id).await?;
@@ -572,6 +570,7 @@ impl<'a> JobHandler<'a> {
         let follow = percent::has_flag(query, "follow");
         let open_log = async move { Ok(runner.logs(&run, follow).await?) };
 
+        let is_finished = matches!(stored.phase, RunPhase::Finished { .. });
         match self.api.logs.read(open_log).await {
             Ok(chunks) => {
                 let mut body = Body::chunks(chunks);
@@ -580,7 +579,7 @@ impl<'a> JobHandler<'a> {
                 }
                 Ok(ok(PLAIN_TEXT, body))
             }
-            Err(LogError::Unknown) => Ok(empty_log()),
+            Err(LogError::Unknown) if !is_finished => Ok(empty_log()),
             Err(error) => {
                 let job = &self.job;
                 tracing::warn!(%job, run = %id, %error, "failed to read the log of a run");
@@ -662,8 +661,18 @@ impl<'a> JobHandler<'a> {
     }
 }
 
-fn parse_name(jobs: &Jobs, name: &str) -> Result<FunctionId, Rejection> {
-    let id = jobs.definitions.id(name);
+/// Returns whether an external caller may use the job that it calls `name`.
+pub(super) fn is_public(api: &Api, name: &str) -> bool {
+    let id = Definitions::id(api.registry.view().own_namespace(), name);
+    let definition = api
+        .jobs
+        .as_ref()
+        .and_then(|jobs| jobs.definitions.find(&id));
+    definition.is_some_and(|definition| definition.spec.visibility == Visibility::Public)
+}
+
+fn parse_name(home: &str, name: &str) -> Result<FunctionId, Rejection> {
+    let id = Definitions::id(home, name);
     if is_name(&id.name) {
         return Ok(id);
     }

@@ -20,7 +20,8 @@ pub(super) async fn handle(
     name: &str,
     query: Option<&str>,
 ) -> Result<Response<Body>, Rejection> {
-    let Some(found) = api.registry.view().function_or_member(name).cloned() else {
+    let home = Arc::clone(api.registry.view().own_namespace());
+    let Some(found) = api.registry.view().function_or_member(&home, name).cloned() else {
         return Err(Rejection::NotFound);
     };
     let function = found.id.clone();

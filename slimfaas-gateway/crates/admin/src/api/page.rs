@@ -41,22 +41,25 @@ pub(super) async fn handle(
     let audience = access::audience(api, request).await;
     let query = request.target.query();
     let view = api.registry.view();
+    let home = request.home();
     match query.and_then(|query| query.strip_prefix("wake=")) {
         Some(name) if request.head.method == Method::POST => {
-            if !view.covers_name(name) {
+            if !view.covers_name(&home, name) {
                 return Err(Rejection::NotListed);
             }
 
-            let function = view.route(name).filter(|function| is_public(function));
+            let function = view
+                .route_from(&home, name)
+                .filter(|function| is_public(function));
             api.wake_now(function.ok_or(Rejection::NotFound)?);
             Ok(reload())
         }
-        _ => Ok(render(&view, &audience)),
+        _ => Ok(render(&view, &audience, &home)),
     }
 }
 
 /// Renders the landing page, which lists the public functions and reloads itself while one starts.
-fn render(view: &View, audience: &Audience) -> Response<Body> {
+fn render(view: &View, audience: &Audience, home: &str) -> Response<Body> {
     let public: Vec<_> = view
         .functions()
         .iter()
@@ -66,7 +69,7 @@ fn render(view: &View, audience: &Audience) -> Response<Body> {
 
     let mut html = HTML_START.to_owned();
     for function in rows {
-        html += &table_row(&view.name_of(&function.id), function);
+        html += &table_row(&function.id.name_from(home), function);
     }
     if rows.is_empty() {
         html += "<tr><td colspan=4>There are no public functions.\n";
@@ -167,7 +170,8 @@ mod tests {
     }
 
     async fn page(registry: &Registry) -> (Option<HeaderValue>, String) {
-        let response = render(&registry.view(), &Audience::Operator);
+        let view = Arc::clone(&registry.view());
+        let response = render(&view, &Audience::Operator, view.own_namespace());
         let refresh = response.headers().get(REFRESH).cloned();
         let body = response
             .into_body()

@@ -127,7 +127,10 @@ pub(super) async fn authorize(
     let suffix = StoredPart::Callbacks.suffix();
     let function_name = name.replacen(suffix, "", 1);
 
-    let was_listed = api.registry.view().covers_name(&function_name);
+    let was_listed = api
+        .registry
+        .view()
+        .covers_name(&request.home(), &function_name);
     let function = match authorize_function(api, request, &function_name).await {
         Err(Rejection::NotFound) if !was_listed => return Err(Rejection::NotListed),
         decision => decision?,
@@ -146,13 +149,21 @@ async fn authorize_function(
     name: &str,
 ) -> Result<FunctionId, Rejection> {
     if api.tokens.is_authorized(request.head) {
-        return match api.registry.view().function_or_member(name) {
+        return match api
+            .registry
+            .view()
+            .function_or_member(&request.home(), name)
+        {
             Some(function) => Ok(function.id.clone()),
             None => find_queue(api, name).ok_or(Rejection::NotFound),
         };
     }
 
-    let function = api.registry.view().route(name).cloned();
+    let function = api
+        .registry
+        .view()
+        .route_from(&request.home(), name)
+        .cloned();
     let caller = request.caller().await;
     let function = visibility::authorize_private(&caller, function)?;
     request.origin_policy().check_administration(request.head)?;
@@ -167,7 +178,7 @@ fn find_queue(api: &Api, name: &str) -> Option<FunctionId> {
     queues
         .into_iter()
         .map(|queue| queue.id.owner())
-        .find(|id| view.name_of(id) == name || format!("{}.{}", id.name, id.namespace) == name)
+        .find(|id| view.name_of(id) == name || id.qualified_name() == name)
 }
 
 /// Answers a caller that is already authorized.
@@ -176,7 +187,7 @@ pub(super) async fn handle(
     function: &FunctionId,
     action: QueueAction<'_>,
 ) -> Result<Response<Body>, Rejection> {
-    let store = api.store.as_ref().ok_or(Rejection::QueueUnavailable)?;
+    let store = api.store()?;
     catch_up(store).await?;
 
     let handler = QueueHandler {
@@ -217,7 +228,7 @@ fn record_action(history: &History, id: &FunctionId, action: QueueAction<'_>) {
 
 /// Finds a queued request of any function by id, for a caller that is already authorized.
 pub(super) async fn find_anywhere(api: &Api, id: &str) -> Result<Response<Body>, Rejection> {
-    let store = api.store.clone().ok_or(Rejection::QueueUnavailable)?;
+    let store = api.store()?.clone();
     let id = parse_id(id)?;
     catch_up(&store).await?;
 

@@ -1,9 +1,11 @@
 //! The table of the gateway's own routes: their paths, required permissions and handlers.
 
+use std::sync::Arc;
+
 use futures::future::LocalBoxFuture;
 use http::uri::PathAndQuery;
 use http::{Method, Response};
-use slimfaas_model::access::caller::Access;
+use slimfaas_model::access::caller::{Access, Caller};
 use slimfaas_proxy::body::Body;
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_proxy::router::{allow, own_path};
@@ -11,6 +13,7 @@ use slimfaas_proxy::{ApiFailure, ApiRequest, GatewayApi};
 use slimfaas_registry::view::{Function, View};
 
 use super::assets::DashboardFile;
+use super::audience::Audience;
 use super::calls::CallRoute;
 use super::dead_letters::DeadLetterRoute;
 use super::jobs::JobRoute;
@@ -68,6 +71,18 @@ pub(super) enum ApiRoute<'a> {
     Job(JobRoute<'a>),
 }
 
+/// The functions or jobs that a route names for a caller without a token.
+#[derive(Clone, Copy)]
+enum RouteNames<'a> {
+    None,
+    /// Those that the caller may see.
+    List,
+    Function(&'a str),
+    Job(&'a str),
+    /// Only functions to which the caller is internal.
+    Internal,
+}
+
 impl<'a> ApiRoute<'a> {
     /// Finds the route of a request. Routes are case sensitive and not percent-decoded.
     pub(super) fn parse(method: &Method, target: &'a PathAndQuery) -> Result<Self, Rejection> {
@@ -96,6 +111,16 @@ impl<'a> ApiRoute<'a> {
             ["data", "dead-letters", ref rest @ ..] => {
                 return dead_letters::route(method, rest).map(Self::DeadLetters);
             }
+            // A 404 would tell the clients of SlimFaas (.NET) that a value is absent.
+            ["data" | "publish-stream" | "ws", ..]
+            | ["debug", "scaling", "simulate"]
+            | ["internal", "activity-events"]
+            | [
+                "status-data-stream"
+                | "status-logs-stream"
+                | "status-scaling-stream"
+                | "status-log-sources",
+            ] => return Err(Rejection::UnsupportedRoute),
             // The remaining routes must not match an empty name in the second segment.
             [_, "", ..] => return Err(Rejection::NotFound),
             ["status-function", name] => (READ, Self::Status { name }),
@@ -127,8 +152,77 @@ impl<'a> ApiRoute<'a> {
         Ok(route)
     }
 
+    /// Returns whether the route has no answer on a gateway without a store.
+    fn needs_store(self) -> bool {
+        match self {
+            Self::Document
+            | Self::StoreStatus
+            | Self::StoreBackup
+            | Self::QueuedRequest { .. }
+            | Self::Call(_)
+            | Self::Queue(_)
+            | Self::DeadLetters(_)
+            | Self::Job(_) => true,
+            Self::Health
+            | Self::Ready
+            | Self::Metrics
+            | Self::AgentReport
+            | Self::Page
+            | Self::GatewayDocument
+            | Self::StatusAll
+            | Self::StatusStream
+            | Self::Report
+            | Self::Status { .. }
+            | Self::History { .. }
+            | Self::Logs { .. }
+            | Self::DebugQuery
+            | Self::DebugSamples
+            | Self::WakeAll
+            | Self::Wake { .. }
+            | Self::GroupStatus { .. }
+            | Self::WakeGroup { .. }
+            | Self::Sleep(_) => false,
+        }
+    }
+
+    /// Returns how the route uses names for a caller without a token.
+    fn names(self) -> RouteNames<'a> {
+        match self {
+            Self::Status { name } | Self::Wake { name } => RouteNames::Function(name),
+            Self::History { .. } | Self::Queue(_) | Self::DeadLetters(_) | Self::DebugQuery => {
+                RouteNames::Internal
+            }
+            Self::Job(
+                JobRoute::CreateRun { name }
+                | JobRoute::CreateSchedule { name }
+                | JobRoute::Manage { name, .. },
+            ) => RouteNames::Job(name),
+            Self::Page
+            | Self::Document
+            | Self::StatusAll
+            | Self::WakeAll
+            | Self::Job(JobRoute::StatusAll) => RouteNames::List,
+            Self::Health
+            | Self::Ready
+            | Self::Metrics
+            | Self::AgentReport
+            | Self::GatewayDocument
+            | Self::StatusStream
+            | Self::Report
+            | Self::Logs { .. }
+            | Self::StoreStatus
+            | Self::StoreBackup
+            | Self::DebugSamples
+            | Self::GroupStatus { .. }
+            | Self::WakeGroup { .. }
+            | Self::Sleep(_)
+            | Self::QueuedRequest { .. }
+            | Self::Call(_) => RouteNames::None,
+        }
+    }
+
     /// Returns whether the `view` has all functions on which the route's answer depends.
-    fn is_answerable(self, view: &View) -> bool {
+    fn is_answerable(self, view: &View, home: &str) -> bool {
         match self {
             Self::Health
             | Self::Ready
@@ -146,7 +240,7 @@ impl<'a> ApiRoute<'a> {
             | Self::GroupStatus { group: name }
             | Self::WakeGroup { group: name }
             | Self::Sleep(ScaleSubject::Function(name) | ScaleSubject::Group(name)) => {
-                view.covers_name(name)
+                view.covers_name(home, name)
             }
             // An unlisted namespace must not take these routes from the others. Stored work can be
             // managed without its function, and jobs have lists of their own.
@@ -233,7 +327,7 @@ impl GatewayApi for Api {
 }
 
 /// Routes and admits a request, and calls its handler.
-async fn dispatch(api: &Api, request: ApiRequest<'_>) -> Result<Response<Body>, ApiFailure> {
+async fn dispatch(api: &Api, mut request: ApiRequest<'_>) -> Result<Response<Body>, ApiFailure> {
     let head = request.head;
 
     // Only the dashboard's port sets this extension.
@@ -250,7 +344,13 @@ async fn dispatch(api: &Api, request: ApiRequest<'_>) -> Result<Response<Body>, 
         request.admit()?;
     }
 
+    // No name has been looked up, so private and unknown ones get the same answer.
+    if route.needs_store() && api.store.is_none() {
+        return Err(Rejection::NoStore.into());
+    }
+
     check_token(api, &request, route)?;
+    identify_home(api, &mut request, route.names()).await?;
 
     if let ApiRoute::History { name } | ApiRoute::GroupStatus { group: name } = route
         && access::is_operator(api, &request)
@@ -258,12 +358,38 @@ async fn dispatch(api: &Api, request: ApiRequest<'_>) -> Result<Response<Body>, 
         status::check_evaluable(api, name)?;
     }
 
-    let is_answerable = |view: &View| route.is_answerable(view);
+    let home = request.home();
+    let is_answerable = |view: &View| route.is_answerable(view, &home);
     if !api.registry.wait_for_listing(is_answerable).await {
         return Err(Rejection::NotListed.into());
     }
 
     call_handler(api, request, route).await
+}
+
+/// Finds the namespace that plain names mean. For an operator it is the gateway's, so that the
+/// command line and the dashboard mean the same function wherever they run.
+async fn identify_home(
+    api: &Api,
+    request: &mut ApiRequest<'_>,
+    names: RouteNames<'_>,
+) -> Result<(), Rejection> {
+    if matches!(names, RouteNames::None) || access::is_operator(api, request) {
+        return Ok(());
+    }
+
+    let external = Audience::Caller(Caller::Outside, Arc::clone(request.tenancy()));
+    let succeeds_outside = || match names {
+        RouteNames::None | RouteNames::List => true,
+        RouteNames::Function(name) => {
+            let view = api.registry.view();
+            view.route(name)
+                .is_some_and(|function| external.sees(function))
+        }
+        RouteNames::Job(name) => jobs::is_public(api, name),
+        RouteNames::Internal => false,
+    };
+    request.identify_home(succeeds_outside).await
 }
 
 /// Rejects a request without a token if its route is only for operators.
@@ -530,6 +656,7 @@ mod tests {
             "/Health",
             "/status-function//logs",
             "/async-functions/f",
+            "/wsdl",
             "/async-functions/f/dead-letters/1/replay/x",
         ] {
             check(target, Rejection::NotFound);

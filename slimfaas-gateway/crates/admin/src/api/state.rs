@@ -85,6 +85,10 @@ pub struct Api {
 }
 
 impl Api {
+    pub(super) fn store(&self) -> Result<&Store, Rejection> {
+        self.store.as_ref().ok_or(Rejection::NoStore)
+    }
+
     pub(super) fn wake_now(&self, function: &Function) {
         self.scaler.wake(function, Tick::of(clock::now()));
     }
@@ -95,7 +99,7 @@ impl Api {
         id: RequestId,
         file: BodyFile,
     ) -> Result<Option<Body>, Rejection> {
-        let bodies = self.bodies.as_ref().ok_or(Rejection::QueueUnavailable)?;
+        let bodies = self.bodies.as_ref().ok_or(Rejection::NoStore)?;
         match within_timeout(bodies.open_file(id, file)).await? {
             Ok(opened) => Ok(Some(Body::file(opened, file.bytes))),
             Err(Missing::Nowhere) => Ok(None),

@@ -20,6 +20,7 @@ use super::state::Api;
 pub(super) async fn all(api: &Api, request: &ApiRequest<'_>) -> Response<Body> {
     let audience = access::audience(api, request).await;
     let view = api.registry.view();
+    let home = request.home();
 
     // The dependencies of a namespace are examined only for the callers that see it.
     let mut statuses = Vec::new();
@@ -30,7 +31,12 @@ pub(super) async fn all(api: &Api, request: &ApiRequest<'_>) -> Response<Body> {
         let unmet_dependencies =
             LazyCell::new(|| dependency_problems(functions, &*api.orchestrator));
         for function in functions.iter().filter(|function| audience.lists(function)) {
-            statuses.push(visible_status(&audience, function, &unmet_dependencies));
+            let mut status = visible_status(&audience, function, &unmet_dependencies);
+            // Clients call and wake the listed names, and a tenant's plain names are its own.
+            if home != *view.own_namespace() {
+                status.name = function.id.name_from(&home);
+            }
+            statuses.push(status);
         }
     }
     json(&statuses)
@@ -44,7 +50,7 @@ pub(super) async fn one(
     let audience = access::audience(api, request).await;
     let view = api.registry.view();
     let function = view
-        .function_or_member(name)
+        .function_or_member(&request.home(), name)
         .filter(|function| audience.sees(function))
         .ok_or(Rejection::NotFound)?;
 
@@ -65,7 +71,10 @@ pub(super) fn check_evaluable(api: &Api, name: &str) -> Result<(), Rejection> {
 
     match view.listing().excess(namespace) {
         Some(excess)
-            if view.function_or_member(name).is_none() && view.find_group(name).is_none() =>
+            if view
+                .function_or_member(view.own_namespace(), name)
+                .is_none()
+                && view.find_group(name).is_none() =>
         {
             Err(Rejection::NotEvaluable(excess))
         }

@@ -25,7 +25,7 @@ pub(super) fn authorize<'a>(
     if api.tokens.access_by_token(&head.headers) != Access::Administrator {
         return Err(Rejection::NotFound);
     }
-    api.store_admin.as_ref().ok_or(Rejection::NotFound)
+    api.store_admin.as_ref().ok_or(Rejection::NoStore)
 }
 
 pub(super) async fn status(admin: &StoreAdmin) -> Result<Response<Body>, Rejection> {

@@ -82,7 +82,9 @@ impl ScaleSubject<'_> {
         let view = api.registry.view();
         match self {
             Self::Function(name) => {
-                let function = view.function_or_member(name).ok_or(Rejection::NotFound)?;
+                let function = view
+                    .function_or_member(view.own_namespace(), name)
+                    .ok_or(Rejection::NotFound)?;
                 let mut members = view.with_group(&function.id);
                 members.sort_by_key(|member| member.id != function.id);
                 Ok(members)
@@ -118,7 +120,7 @@ pub(super) async fn one(
     let audience = access::audience(api, request).await;
     let view = api.registry.view();
     let function = view
-        .route(name)
+        .route_from(&request.home(), name)
         .filter(|function| audience.sees(function))
         .ok_or(Rejection::NotFound)?;
 

@@ -837,7 +837,7 @@ paths:
 
   /job/{name}:
     get:
-      <<: *for-status-readers
+      <<: *for-job-callers
       operationId: listRuns
       summary: List the runs of a job
       tags: [jobs]
@@ -1094,7 +1094,9 @@ components:
       name: name
       in: path
       required: true
-      description: The function, as `name` or `name.namespace`.
+      description: >-
+        The function, as `name.namespace`, or as `name` in the caller's namespace. For external
+        callers and with a token, that is the gateway's namespace.
       schema: {type: string}
     GroupName:
       name: name
@@ -1111,7 +1113,9 @@ components:
       name: name
       in: path
       required: true
-      description: The job, as `name` or `name.namespace`.
+      description: >-
+        The job, as `name.namespace`, or as `name` in the caller's namespace. For external callers
+        and with a token, that is the gateway's namespace.
       schema: {type: string}
     NextCursor:
       name: after

@@ -22,8 +22,7 @@ pub struct Definitions {
 }
 
 impl Definitions {
-    /// Combines both sources. Configured jobs and unqualified names belong to `namespace`, the
-    /// gateway's own.
+    /// Combines both sources. Configured jobs belong to `namespace`, the gateway's own.
     pub fn new(
         configured: JobsConfiguration,
         discovered: watch::Receiver<Arc<DiscoveredJobs>>,
@@ -36,24 +35,10 @@ impl Definitions {
         }
     }
 
-    /// Parses `name` or `name.namespace`. The job need not exist.
-    pub fn id(&self, name: &str) -> FunctionId {
-        match name.split_once('.') {
-            Some((name, namespace)) => FunctionId::new(namespace, &name.to_ascii_lowercase()),
-            None => FunctionId {
-                namespace: Arc::clone(&self.namespace),
-                name: name.to_ascii_lowercase().into(),
-            },
-        }
-    }
-
-    /// Formats an id as [`Self::id`] parses it, omitting the gateway's own namespace.
-    pub fn display_name(&self, id: &FunctionId) -> String {
-        if id.namespace == self.namespace {
-            id.name.to_string()
-        } else {
-            format!("{}.{}", id.name, id.namespace)
-        }
+    /// Parses `name.namespace`, or a `name` in the caller's `home` namespace. The job need not exist.
+    pub fn id(home: &str, name: &str) -> FunctionId {
+        let (name, namespace) = name.split_once('.').unwrap_or((name, home));
+        FunctionId::new(namespace, &name.to_ascii_lowercase())
     }
 
     /// Returns the definition of a job, falling back to the dynamic one in the gateway's namespace.
@@ -142,7 +127,7 @@ mod tests {
         };
         let concurrency_of = |definitions: &Definitions, name: &str| {
             definitions
-                .find(&definitions.id(name))
+                .find(&Definitions::id("own", name))
                 .map(|definition| definition.spec.concurrency)
         };
         let jobs = BTreeMap::from([
@@ -171,7 +156,7 @@ mod tests {
         let names: Vec<String> = definitions
             .all()
             .keys()
-            .map(|id| definitions.display_name(id))
+            .map(|id| id.name_from("own"))
             .collect();
         assert_eq!(names, ["far.other", "both", "file"]);
 

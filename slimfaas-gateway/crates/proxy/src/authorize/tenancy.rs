@@ -22,35 +22,19 @@ use super::visibility::is_inside;
 #[derive(Debug, Default)]
 pub struct Tenancy {
     gateway_namespace: Arc<str>,
-    served: ServedNamespaces,
+    is_cluster_wide: bool,
     /// `SlimFaas__HidePrivateFunctions`.
     hides_private: bool,
     monitors: Vec<CallerSelector>,
     proxy_namespaces: Vec<String>,
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum ServedNamespaces {
-    #[default]
-    Own,
-    Listed,
-    ClusterWide,
-}
-
 impl Tenancy {
     /// Reads the boundaries from the options.
     pub fn of(config: &Config) -> Arc<Self> {
-        let served = if config.namespace_label.is_some() {
-            ServedNamespaces::ClusterWide
-        } else if config.other_namespaces.is_empty() {
-            ServedNamespaces::Own
-        } else {
-            ServedNamespaces::Listed
-        };
-
         Arc::new(Self {
             gateway_namespace: config.namespace.as_str().into(),
-            served,
+            is_cluster_wide: config.namespace_label.is_some(),
             hides_private: config.hides_private,
             monitors: config.monitoring_callers.clone(),
             proxy_namespaces: config.proxy_namespaces.clone(),
@@ -61,13 +45,9 @@ impl Tenancy {
         &self.gateway_namespace
     }
 
-    pub(crate) fn has_several_namespaces(&self) -> bool {
-        self.served != ServedNamespaces::Own
-    }
-
     /// Returns whether any namespace can join.
     pub fn is_cluster_wide(&self) -> bool {
-        self.served == ServedNamespaces::ClusterWide
+        self.is_cluster_wide
     }
 
     /// Returns whether a namespace is a tenant's. The gateway applies the NetworkPolicies of both
@@ -151,10 +131,10 @@ mod tests {
 
     use super::*;
 
-    fn tenancy(served: ServedNamespaces) -> Tenancy {
+    fn tenancy(is_cluster_wide: bool) -> Tenancy {
         Tenancy {
             gateway_namespace: "slimfaas".into(),
-            served,
+            is_cluster_wide,
             hides_private: false,
             monitors: vec![CallerSelector::parse("monitoring/*").unwrap()],
             proxy_namespaces: vec!["edge".to_owned()],
@@ -171,7 +151,7 @@ mod tests {
 
     #[test]
     fn only_the_installation_makes_a_proxy() {
-        let tenancy = tenancy(ServedNamespaces::ClusterWide);
+        let tenancy = tenancy(true);
 
         for (declared, pod, expected) in [
             (None, Some(pod("edge", true)), true),
@@ -194,12 +174,8 @@ mod tests {
 
     #[test]
     fn only_a_cluster_wide_gateway_closes_the_open_routes() {
-        for (served, is_open) in [
-            (ServedNamespaces::Own, true),
-            (ServedNamespaces::Listed, true),
-            (ServedNamespaces::ClusterWide, false),
-        ] {
-            let tenancy = tenancy(served);
+        for (is_cluster_wide, is_open) in [(false, true), (true, false)] {
+            let tenancy = tenancy(is_cluster_wide);
             assert!(tenancy.reveals_private(&Caller::Outside, "slimfaas"));
             assert_eq!(tenancy.lists(&Caller::Outside, "shop"), is_open);
             assert_eq!(tenancy.reveals_private(&Caller::Outside, "shop"), is_open);
@@ -209,7 +185,7 @@ mod tests {
 
     #[test]
     fn a_proxy_among_the_monitors_gets_no_metrics() {
-        let tenancy = tenancy(ServedNamespaces::ClusterWide);
+        let tenancy = tenancy(true);
         let mut monitor = pod("monitoring", false);
         assert!(tenancy.reveals_metrics(Some(&monitor)));
 

@@ -240,11 +240,9 @@ fn a_source_of_callbacks_counts_as_removed_only_in_a_listed_namespace() {
 
     for (listing, expected) in [
         (Listing::COMPLETE, SourceRemoved),
-        (without("bank", ListState::Pending), SourceRemoved),
+        (without("bank", ListState::Partial), SourceRemoved),
         (Listing::Nothing, RulesUnknown),
-        (without("shop", ListState::Pending), RulesUnknown),
         (without("shop", ListState::Partial), RulesUnknown),
-        (without("shop", ListState::Denied), RulesUnknown),
     ] {
         registry.set_listing(listing.clone());
         let view = registry.view();

@@ -1,5 +1,6 @@
 //! An accepted connection, which identifies the caller: once, and only if a decision depends on it.
 
+mod home;
 mod service;
 mod shares;
 
@@ -26,6 +27,7 @@ use slimfaas_registry::stats::edges::CallCounts;
 use slimfaas_registry::view::Function;
 use tokio::sync::{OnceCell, OwnedSemaphorePermit};
 
+pub(crate) use self::home::{Home, PeerHome};
 use self::service::ServiceClient;
 pub(crate) use self::service::{IDENTIFY_INTERVAL, IDENTIFY_TIMEOUT};
 pub(crate) use self::shares::RequestShare;
@@ -58,6 +60,8 @@ pub(crate) struct Connection {
     identity: Option<IdentityEntry>,
     /// The kernel has authenticated the client as a node agent.
     pub(crate) is_agent: bool,
+    /// The client's tag proves a pod, which is not known to be untrusted.
+    has_trusted_tag: bool,
     /// The client of a Service, if the connection was accepted on the port of one.
     pub(crate) service: Option<Box<ServiceClient>>,
     /// The caller identified by address, used if the kernel has no answer.
@@ -66,6 +70,8 @@ pub(crate) struct Connection {
     proxy_until: Cell<Tick>,
     /// The function that NetworkPolicies have last let the peer call, and the expiry of that verdict.
     allowed_route: RefCell<Option<(Arc<Live>, Tick)>>,
+    /// The namespace that plain names mean, and the expiry of that answer.
+    cached_home: RefCell<Option<(Home, Tick)>>,
     /// The counters that the last request used.
     cached_counters: RefCell<Option<CallerCounters>>,
     pub(crate) activity: Arc<ConnectionActivity>,
@@ -119,6 +125,7 @@ impl Connection {
             kernel_workload_digest,
             identity: kernel_workload_digest.and(identity.copied()),
             is_agent,
+            has_trusted_tag: kernel_reply.as_ref().is_some_and(home::is_trusted_tag),
             service: None,
             caller_by_address: OnceCell::new(),
             proxy_until: Cell::new(Tick(0)),
@@ -131,6 +138,7 @@ impl Connection {
 
             // Filled in by requests.
             allowed_route: RefCell::default(),
+            cached_home: RefCell::default(),
             cached_counters: RefCell::default(),
             streams: Streams::default(),
             upload_waker: Cell::default(),

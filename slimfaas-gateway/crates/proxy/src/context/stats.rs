@@ -19,7 +19,7 @@ use slimfaas_registry::start::ColdStart;
 use slimfaas_registry::view::Function;
 
 /// Values of `Rejection::name`.
-const REASONS: [&str; 39] = [
+const REASONS: [&str; 41] = [
     "not-found",
     "method-not-allowed",
     "bad-request",
@@ -47,6 +47,8 @@ const REASONS: [&str; 39] = [
     "queue-full",
     "storage-full",
     "queue-unavailable",
+    "no-store",
+    "unsupported-route",
     "log-unavailable",
     "gateway-unreached",
     "not-listed",

@@ -52,7 +52,7 @@ impl EventAddress {
 
         // The first `@` ends the name, so that a publisher cannot add a source of its choice.
         let (event, namespace) = match published.split_once('@') {
-            Some(parts) if tenancy.has_several_namespaces() => parts,
+            Some(parts) if tenancy.is_cluster_wide() => parts,
             _ => (published, home),
         };
 
@@ -103,6 +103,7 @@ fn is_shared(header: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use slimfaas_config::Config;
+    use slimfaas_config::namespace_label::NamespaceLabel;
     use slimfaas_model::access::visibility::Trust;
     use slimfaas_model::function::FunctionId;
 
@@ -112,7 +113,10 @@ mod tests {
     fn an_event_leaves_its_namespace_only_under_the_name_of_its_source() {
         let tenancy = Tenancy::of(&Config {
             namespace: "own".to_owned(),
-            other_namespaces: vec!["shop".to_owned()],
+            namespace_label: Some(NamespaceLabel {
+                key: "served".to_owned(),
+                value: "true".to_owned(),
+            }),
             ..Config::default()
         });
         let pod = |trust| Caller::Pod {

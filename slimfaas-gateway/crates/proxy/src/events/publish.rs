@@ -60,6 +60,13 @@ pub(crate) async fn serve(
     if !registry.wait_for_listing(View::has_started).await {
         return outcome.reject(Rejection::NotListed);
     }
+    // The event of a pod that only its tag proves must not reach the gateway's namespace. Peers
+    // without a tag wait in `identify_publisher`.
+    let succeeds_outside = || true;
+    if let Err(rejection) = connection.home(&head.headers, succeeds_outside).await {
+        return outcome.reject(rejection);
+    }
+
     let received = match receive_event(&connection, events, &call, &head, body).await {
         Ok(received) => received,
         // Only a new connection can get a tag.

@@ -47,7 +47,7 @@ pub(super) async fn store(
     event: &PublishedEvent,
     subscribers: &[AuthorizedCall],
 ) -> Result<(EventReceipt, AppliedOptions), Rejection> {
-    let intake = intake.ok_or(Rejection::QueueUnavailable)?;
+    let intake = intake.ok_or(Rejection::NoStore)?;
 
     // Each attempt sets the endpoint's host.
     let head = &event.head;

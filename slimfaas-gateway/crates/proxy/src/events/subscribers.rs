@@ -100,7 +100,7 @@ impl Subscribers {
         let is_complete = view.listing().covers(&address.namespace);
 
         // The namespaces in a fixed list of functions are only parts of their names.
-        let is_scoped = connection.gateway().tenancy.has_several_namespaces();
+        let is_scoped = connection.gateway().tenancy.is_cluster_wide();
         let candidates = || {
             view.iter()
                 .filter(|function| !is_scoped || function.id.namespace == address.namespace)

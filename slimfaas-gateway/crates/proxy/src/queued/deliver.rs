@@ -245,10 +245,13 @@ fn result_sink(
     path: &str,
     parts: ResponseSink,
 ) -> ResultSink {
-    let prefix = format!(
-        "{FUNCTION_PREFIX}{}",
+    // A pod of any namespace may read the result, and a plain name would mean a function of its own.
+    let name = if gateway.tenancy.is_cluster_wide() {
+        function.qualified_name()
+    } else {
         gateway.registry.view().name_of(function)
-    );
+    };
+    let prefix = format!("{FUNCTION_PREFIX}{name}");
     ResultSink {
         parts,
         mount: Mount::new(&prefix, None, false),

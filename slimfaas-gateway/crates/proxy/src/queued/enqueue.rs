@@ -34,7 +34,7 @@ use crate::authorize::visibility;
 use crate::budget::body::{Buffer, Purpose};
 use crate::client::request_body::{BodyLimits, Buffered, ClientBody, RequestBody};
 use crate::client::shares::Destination;
-use crate::context::connection::Connection;
+use crate::context::connection::{Connection, Home};
 use crate::context::gateway::Gateway;
 use crate::context::trace;
 use crate::rejection::Rejection;
@@ -284,7 +284,7 @@ pub(crate) fn prepare<'a>(
 ) -> Result<PreparedCall<'a>, Rejection> {
     let function = authorized.into_function();
     outcome.attribute_without_waking(&function);
-    let intake = intake.ok_or(Rejection::QueueUnavailable)?;
+    let intake = intake.ok_or(Rejection::NoStore)?;
 
     let destination = || Destination::Queue(function.id.clone());
     outcome.share = outcome.connection.admit_to(destination, || call.client)?;
@@ -488,10 +488,18 @@ pub(crate) fn accept_callback(
     url: &CallbackUrl,
     headers: &[Header<'_>],
 ) -> Result<RequestedCallback, Rejection> {
+    // The URL is below an entry that the source's owner has written, so a plain name means the
+    // source's namespace. Otherwise a caller could have the result sent to a function of its own.
+    let home = if gateway.tenancy.isolates(&source.id.namespace) {
+        Home::Tenant(Arc::clone(&source.id.namespace))
+    } else {
+        Home::Gateway
+    };
+
     let view = gateway.registry.view();
     let receiver = policy.authorize(url, |name| {
         let is_by_host = false;
-        route::find_function(&view, name, is_by_host)
+        route::find_function(&view, &home, name, is_by_host)
             .filter(|receiver| gateway.tenancy.allows_callback(source, receiver))
             .cloned()
     })?;
@@ -661,7 +669,7 @@ pub(crate) async fn complete(
     let destination = || Destination::Queue(function.clone());
     let _share = connection.admit_to(destination, || connection.client(&head.headers))?;
 
-    let intake = intake.ok_or(Rejection::QueueUnavailable)?;
+    let intake = intake.ok_or(Rejection::NoStore)?;
     let succeeded = report.status.eq_ignore_ascii_case("success");
     intake
         .called_back(function, report.id, succeeded, reporter)

@@ -162,7 +162,8 @@ impl StatusCollector {
         let Some(view) = jobs.store.try_read(Store::jobs) else {
             return;
         };
-        self.jobs = job_views::status(jobs, &view, &Audience::Operator).into();
+        let home = Arc::clone(jobs.registry.view().own_namespace());
+        self.jobs = job_views::status(jobs, &view, &Audience::Operator, &home).into();
         self.jobs_expire_at = now + JOBS_EVERY;
         self.jobs_version = version;
         self.jobs_runs = runs;

@@ -44,5 +44,5 @@ pub use api_server::NodeApiError;
 pub use paths::{AgentPaths, AgentPathsError, read_object};
 pub use rotation::{RotationError, rotate_key};
 pub use run::{AgentError, RunOptions, run};
-pub use uninstall::{NodeNames, UninstallError, detach_and_stay, uninstall};
+pub use uninstall::{NodeNames, UninstallError, Uninstalled, detach_and_stay, uninstall};
 pub use wait::wait_for_guard;

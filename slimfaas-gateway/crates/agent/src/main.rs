@@ -302,13 +302,21 @@ fn detach_and_stay(pins: Option<Pins>, listen: SocketAddr) -> anyhow::Result<Str
 }
 
 fn uninstall(namespace: &str, timeout: Duration) -> anyhow::Result<String> {
-    let nodes = runtime()?.block_on(slimfaas_agent::uninstall(namespace, timeout))?;
+    let result = runtime()?.block_on(slimfaas_agent::uninstall(namespace, timeout))?;
 
-    if nodes == 0 {
+    if result.nodes == 0 && result.skipped.is_none() {
         let warning = "the DaemonSet selects no node; nodes that it once selected keep their eBPF \
                        programs until they reboot\n";
         return Ok(warning.to_owned());
     }
-    let nodes = counted(nodes, "node");
-    Ok(format!("removed the eBPF programs from {nodes}\n"))
+
+    let nodes = counted(result.nodes, "node");
+    let mut report = format!("removed the eBPF programs from {nodes}\n");
+    if let Some(skipped) = result.skipped {
+        report += &format!(
+            "did not wait for {skipped}, where no agent has started; programs of an earlier \
+             installation stay there until a reboot\n"
+        );
+    }
+    Ok(report)
 }

@@ -63,7 +63,7 @@ pub enum UninstallError {
     Listen(#[source] io::Error),
 }
 
-/// The nodes that an error names.
+/// The nodes that a message names.
 #[derive(Debug)]
 pub struct NodeNames(BTreeSet<String>);
 
@@ -83,34 +83,50 @@ impl fmt::Display for NodeNames {
     }
 }
 
-/// Makes all nodes remove their programs, and waits until they have. Returns their number.
+/// The result of an uninstall.
+#[derive(Debug)]
+pub struct Uninstalled {
+    /// The number of nodes that have confirmed that they are clean.
+    pub nodes: u32,
+    /// The nodes that were not waited for, because no agent of the DaemonSet has started there.
+    pub skipped: Option<NodeNames>,
+}
+
+/// Makes all nodes remove their programs, and waits until they have.
 ///
 /// # Errors
 /// Fails if the DaemonSet in `namespace` cannot be changed, or a node has not confirmed within
 /// `timeout`. Fails without a change if a node is known not to be ready.
-pub async fn uninstall(namespace: &str, timeout: Duration) -> Result<u32, UninstallError> {
+pub async fn uninstall(namespace: &str, timeout: Duration) -> Result<Uninstalled, UninstallError> {
     let deadline = clock::now() + timeout;
     let api = NodeApi::connect(namespace).await?;
-    if api.uninstall_progress().await? == UninstallProgress::NoDaemonSet {
+    if api.uninstall_progress(&BTreeSet::new()).await? == UninstallProgress::NoDaemonSet {
         return Err(UninstallError::NoDaemonSet);
     }
 
     // A failed uninstall would leave the private pods of all other nodes open.
-    if !api.has_uninstall_begun().await? {
-        let not_ready = api.pending_nodes().await?.not_ready;
-        if !not_ready.is_empty() {
-            return Err(UninstallError::NodesNotReady(NodeNames(not_ready)));
-        }
+    let pending = api.pending_nodes().await?;
+    let unused = pending.unused;
+    let not_ready = &pending.not_ready - &unused;
+    if !not_ready.is_empty() && !api.has_uninstall_begun().await? {
+        return Err(UninstallError::NodesNotReady(NodeNames(not_ready)));
     }
     api.begin_uninstall().await?;
 
     loop {
         let is_overdue = clock::now() >= deadline;
-        match api.uninstall_progress().await {
-            Ok(UninstallProgress::Confirmed { nodes }) => return Ok(nodes),
+        match api.uninstall_progress(&unused).await {
+            Ok(UninstallProgress::Confirmed { nodes }) => {
+                let skipped = if unused.is_empty() {
+                    None
+                } else {
+                    Some(NodeNames(unused))
+                };
+                return Ok(Uninstalled { nodes, skipped });
+            }
             Ok(UninstallProgress::NoDaemonSet) => return Err(UninstallError::NoDaemonSet),
             Ok(UninstallProgress::Unconfirmed) if is_overdue => {
-                let unconfirmed = api.pending_nodes().await?.unconfirmed;
+                let unconfirmed = &api.pending_nodes().await?.unconfirmed - &unused;
                 return Err(UninstallError::Unconfirmed(NodeNames(unconfirmed)));
             }
             Err(error) if is_overdue => return Err(error.into()),

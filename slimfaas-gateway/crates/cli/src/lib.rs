@@ -2,7 +2,7 @@
 //! `kubectl-slimfaas`, so this crate and its dependencies also build for macOS and Windows.
 //!
 //! Start with [`ClientCommand`]. Each command has a module: `check`, `cluster_test`, `publish`,
-//! `restore`, and `remote` for those that query a running gateway. They find that gateway with
+//! `restore`, `wait_ready`, and `remote` for those that query a running gateway. They find that gateway with
 //! [`connection`], parse its responses with [`received`], and print with [`output`], `why` and [`exit`].
 //!
 //! `cluster` reaches a Kubernetes cluster from outside.
@@ -26,6 +26,8 @@ pub mod received;
 mod remote;
 #[cfg(feature = "kubernetes")]
 mod restore;
+#[cfg(feature = "kubernetes")]
+mod wait_ready;
 mod why;
 
 use anyhow::{Context, Result};
@@ -84,6 +86,10 @@ pub enum ClientCommand {
     #[command(subcommand, hide = true)]
     #[cfg(feature = "kubernetes")]
     TestPod(cluster_test::pod::TestPodCommand),
+    /// Wait for a new installation, and say why it is not ready; used internally by the chart.
+    #[command(hide = true)]
+    #[cfg(feature = "kubernetes")]
+    WaitReady(wait_ready::WaitArguments),
 }
 
 impl ClientCommand {
@@ -114,6 +120,8 @@ impl ClientCommand {
             Self::TestPod(command) => block_on(cluster_test::pod::run(command)),
             #[cfg(feature = "kubernetes")]
             Self::RestoreWorkloads(arguments) => block_on(restore::run(arguments)),
+            #[cfg(feature = "kubernetes")]
+            Self::WaitReady(arguments) => block_on(wait_ready::run(arguments)),
             #[cfg(not(feature = "kubernetes"))]
             Self::NeedsKubernetes { .. } => Err(anyhow::anyhow!(NO_KUBERNETES).into()),
             Self::Completion { shell } => print_completion(shell, syntax()),

@@ -21,8 +21,8 @@ pub(super) struct RestoreArguments {
     /// the options of this process cannot.
     #[arg(long)]
     dropped: bool,
-    /// The gateways' namespace, in the cluster of the kubeconfig. Without it, their options
-    /// are read from the environment, as in their own pods.
+    /// The gateways' namespace, in the cluster of the kubeconfig. Only their own pods and
+    /// the chart's hooks can omit it, and read the options from the environment.
     #[arg(long, value_name = "NAMESPACE", conflicts_with = "dropped")]
     installation: Option<String>,
     /// The context of the kubeconfig.
@@ -35,13 +35,24 @@ pub(super) async fn run(arguments: RestoreArguments) -> Result<(), CliFailure> {
         return from_outside(arguments.context, namespace).await;
     }
 
+    // On a laptop, the default options would find nothing to restore.
+    let is_configured = ["SlimFaas__Namespace", "KUBERNETES_SERVICE_HOST"]
+        .iter()
+        .any(|name| std::env::var_os(name).is_some());
+    if !is_configured {
+        let advice = "nothing was restored: name the gateways' namespace with --installation";
+        return Err(anyhow!(advice).into());
+    }
+
     let Loaded { config, .. } = env::from_process().map_err(CliFailure::invalid_config)?;
     let client = client::connect().await.context(FAILURE)?;
     if arguments.dropped {
-        restore::run_before_upgrade(client, &config, note)
+        let unrestored = restore::run_before_upgrade(client, &config, note)
             .await
             .context(FAILURE)?;
-        note("The upgrade can proceed.");
+        if unrestored.is_empty() {
+            note("The upgrade can proceed.");
+        }
         return Ok(());
     }
 
@@ -62,9 +73,14 @@ async fn from_outside(context: Option<String>, namespace: String) -> Result<(), 
         .context("nothing was restored")?;
 
     let run = restore::run_from_outside(cluster.client(), cluster.namespace(), note);
-    if !Box::pin(run).await.context(FAILURE)?.is_empty() {
+    let unrestored = Box::pin(run).await.context("the restore is incomplete")?;
+    if !unrestored.is_empty() {
         return Err(anyhow!(FAILURE).into());
     }
-    note("Restored. To allow sleep again, remove slimfaas.io/uninstalling from the StatefulSet.");
+
+    note(
+        "Restored. Remaining gateways put nothing to sleep until you remove the annotation \
+         slimfaas.io/uninstalling from their StatefulSet.",
+    );
     Ok(())
 }

@@ -37,7 +37,7 @@ enum ContainerRole {
 }
 
 /// Returns why a pod does not run, as far as its status shows.
-pub(crate) fn pod_failure(pod: &Pod) -> Option<StartFailure> {
+pub fn pod_failure(pod: &Pod) -> Option<StartFailure> {
     let spec = pod.spec.as_ref()?;
     let status = pod.status.as_ref()?;
 

@@ -1,11 +1,12 @@
 //! The agents' DaemonSet during an uninstall, in which its pods only remove the eBPF programs.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use k8s_openapi::api::apps::v1::DaemonSet;
-use k8s_openapi::api::core::v1::{Pod, PodSpec};
+use k8s_openapi::api::core::v1::{Pod, PodSpec, PodStatus};
 use kube::ResourceExt;
-use kube::api::{ListParams, Patch, PatchParams};
+use kube::api::{ListParams, ObjectMeta, Patch, PatchParams};
 use serde_json::json;
 use slimfaas_kube_objects::api::Api;
 use slimfaas_kube_objects::client::with_timeout;
@@ -17,6 +18,9 @@ use super::{NodeApi, NodeApiError};
 /// The command that replaces the agent. Its pod is ready once the node is clean.
 const DETACH_COMMAND: [&str; 3] = ["slimfaas-agent", "detach", "--stay"];
 
+/// Time in which a DaemonSet creates its first pods. A later pod may have had a predecessor.
+const FIRST_PODS_WITHIN: Duration = Duration::from_secs(30);
+
 /// The state of an uninstall, according to the agents' DaemonSet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum UninstallProgress {
@@ -24,9 +28,9 @@ pub(crate) enum UninstallProgress {
     NoDaemonSet,
     /// Some nodes may still have their programs.
     Unconfirmed,
-    /// All nodes of the DaemonSet are clean.
+    /// All nodes of the DaemonSet are clean, or unused.
     Confirmed {
-        /// The number of these nodes.
+        /// The number of nodes that have confirmed it.
         nodes: u32,
     },
 }
@@ -38,10 +42,14 @@ pub(crate) struct PendingNodes {
     pub(crate) unconfirmed: BTreeSet<String>,
     /// Those of them whose kubelet does not report, so that they cannot confirm.
     pub(crate) not_ready: BTreeSet<String>,
+    /// Those of them on which no agent has ever started, as after a failed installation. They have
+    /// no programs, and may be unable to start the pod that would confirm it.
+    pub(crate) unused: BTreeSet<String>,
 }
 
 impl PendingNodes {
-    fn add(&mut self, pod: &Pod) {
+    /// Adds a pod of the DaemonSet with the metadata `set`.
+    fn add(&mut self, pod: &Pod, set: &ObjectMeta) {
         let mut owners = pod.owner_references().iter();
         if !owners.any(|owner| owner.kind == "DaemonSet" && owner.name == AGENT_NAME) {
             return;
@@ -58,7 +66,22 @@ impl PendingNodes {
         if is_node_lost(status) {
             self.not_ready.extend(spec.node_name.clone());
         }
+        if !runs_detach(spec) && is_first_pod(&pod.metadata, set) && !has_started(status) {
+            self.unused.extend(spec.node_name.clone());
+        }
     }
+}
+
+fn is_first_pod(pod: &ObjectMeta, set: &ObjectMeta) -> bool {
+    let (Some(pod), Some(set)) = (&pod.creation_timestamp, &set.creation_timestamp) else {
+        return false;
+    };
+    pod.0.as_second().abs_diff(set.0.as_second()) <= FIRST_PODS_WITHIN.as_secs()
+}
+
+fn has_started(status: &PodStatus) -> bool {
+    let mut containers = status.container_statuses.iter().flatten();
+    containers.any(|container| container.container_id.is_some() || container.restart_count > 0)
 }
 
 impl NodeApi {
@@ -68,9 +91,10 @@ impl NodeApi {
     /// Fails if a request does.
     pub(crate) async fn pending_nodes(&self) -> Result<PendingNodes, NodeApiError> {
         let pods = Api::<Pod>::namespaced(self.client.clone(), &self.namespace);
+        let set = self.read_daemon_set().await?.unwrap_or_default().metadata;
         let mut nodes = PendingNodes::default();
 
-        pods.visit(ListParams::default(), |pod| nodes.add(&pod))
+        pods.visit(ListParams::default(), |pod| nodes.add(&pod, &set))
             .await
             .map_err(|error| NodeApiError::of(error.into()))?;
         Ok(nodes)
@@ -104,21 +128,27 @@ impl NodeApi {
         Ok(self.read_daemon_set().await?.as_ref().is_some_and(detaches))
     }
 
-    /// Returns whether all nodes have confirmed the uninstall.
+    /// Returns whether all nodes have confirmed the uninstall, apart from the `unused` ones.
     ///
     /// # Errors
     /// Fails if the request does.
-    pub(crate) async fn uninstall_progress(&self) -> Result<UninstallProgress, NodeApiError> {
+    pub(crate) async fn uninstall_progress(
+        &self,
+        unused: &BTreeSet<String>,
+    ) -> Result<UninstallProgress, NodeApiError> {
         let Some(set) = self.read_daemon_set().await? else {
             return Ok(UninstallProgress::NoDaemonSet);
         };
-        if !detaches(&set) || !is_rolled_out(&set) {
+        if !detaches(&set) || !is_rolled_out(&set, unused.len()) {
+            return Ok(UninstallProgress::Unconfirmed);
+        }
+        // The DaemonSet's status has only counts, so an unused node could hide another one.
+        if !unused.is_empty() && !self.pending_nodes().await?.unconfirmed.is_subset(unused) {
             return Ok(UninstallProgress::Unconfirmed);
         }
 
-        let nodes = set
-            .status
-            .map_or(0, |status| status.number_ready.unsigned_abs());
+        let status = set.status.unwrap_or_default();
+        let nodes = status.number_ready.unsigned_abs();
         Ok(UninstallProgress::Confirmed { nodes })
     }
 
@@ -151,17 +181,21 @@ fn runs_detach(pod: &PodSpec) -> bool {
         .any(|command| command == DETACH_COMMAND)
 }
 
-fn is_rolled_out(set: &DaemonSet) -> bool {
+/// Returns whether at most `exempt` nodes lack a ready pod of the current template.
+fn is_rolled_out(set: &DaemonSet, exempt: usize) -> bool {
     let Some(status) = &set.status else {
         return false;
     };
 
-    let nodes = status.desired_number_scheduled;
-    status.observed_generation == set.metadata.generation
-        && status.updated_number_scheduled.unwrap_or(0) == nodes
-        && status.number_ready == nodes
-        // An agent on a node whose taint it does not tolerate is neither counted nor replaced.
-        && status.number_misscheduled == 0
+    let done = status
+        .updated_number_scheduled
+        .unwrap_or(0)
+        .min(status.number_ready);
+    let lacking = status.desired_number_scheduled.abs_diff(done);
+    // An agent on a node whose taint it does not tolerate is neither counted nor replaced.
+    let pending = lacking + status.number_misscheduled.unsigned_abs();
+
+    status.observed_generation == set.metadata.generation && pending as usize <= exempt
 }
 
 #[cfg(test)]
@@ -179,7 +213,7 @@ mod tests {
                 "updatedNumberScheduled": updated, "numberReady": ready,
             }});
             let set = decoded(&set);
-            assert_eq!(is_rolled_out(&set), expected);
+            assert_eq!(is_rolled_out(&set, 0), expected);
         }
 
         check(2, 3, 3, true);
@@ -198,7 +232,37 @@ mod tests {
             "numberReady": 3, "numberMisscheduled": 1,
         }});
         let set = decoded(&set);
-        assert!(!is_rolled_out(&set));
+        assert!(!is_rolled_out(&set, 0));
+    }
+
+    #[test]
+    fn a_node_is_unused_only_if_its_first_pod_has_never_started() {
+        let set: DaemonSet =
+            decoded(&json!({"metadata": {"creationTimestamp": "2027-01-01T00:00:00Z"}}));
+        let waiting = json!([{"name": "agent", "restartCount": 0}]);
+        let crashed = json!([{"name": "agent", "restartCount": 0, "containerID": "runtime://1"}]);
+        let mut nodes = PendingNodes::default();
+
+        for (node, created_at, containers) in [
+            ("crashed", "2027-01-01T00:00:01Z", &crashed),
+            ("never reported", "2027-01-01T00:00:01Z", &json!([])),
+            ("never started", "2027-01-01T00:00:01Z", &waiting),
+            ("replaced", "2027-01-01T00:05:00Z", &waiting),
+        ] {
+            let owner =
+                json!({"apiVersion": "v1", "kind": "DaemonSet", "name": AGENT_NAME, "uid": "u"});
+            let pod = json!({
+                "metadata": {"ownerReferences": [owner], "creationTimestamp": created_at},
+                "spec": {"nodeName": node, "containers": [{"name": "agent"}]},
+                "status": {"containerStatuses": containers},
+            });
+            nodes.add(&decoded(&pod), &set.metadata);
+        }
+
+        assert_eq!(
+            Vec::from_iter(nodes.unused),
+            ["never reported", "never started"]
+        );
     }
 
     #[test]
@@ -234,7 +298,7 @@ mod tests {
                     {"type": "ContainersReady", "status": containers_ready},
                 ]},
             });
-            nodes.add(&decoded(&pod));
+            nodes.add(&decoded(&pod), &ObjectMeta::default());
         }
 
         assert_eq!(Vec::from_iter(nodes.not_ready), ["lost"]);

@@ -28,7 +28,7 @@ use slimfaas_kube_objects::namespaces::NamespaceSelection;
 use slimfaas_kube_objects::services::slice;
 use slimfaas_kube_objects::wishes::STATUS;
 use slimfaas_kube_objects::workload::Workload;
-use slimfaas_kube_objects::workload::record::RECORDS;
+use slimfaas_kube_objects::workload::record::{NamespaceRecords, RECORDS};
 use slimfaas_kube_objects::workload::uninstall::{MarkedChange, UNINSTALLING, UninstallMarker};
 use slimfaas_platform::clock::{self, Instant};
 use tokio::time::timeout;
@@ -69,8 +69,7 @@ pub type NamespaceNames = BTreeSet<Arc<str>>;
 
 /// Keeps the gateways with this `config` from putting anything to sleep, and undoes their
 /// scale-downs and suspensions. Passes each change and problem to `report`, and returns the
-/// namespaces that were not restored. It skips those in which the gateways have no permissions,
-/// since a deleted one looks the same.
+/// namespaces that were not restored.
 ///
 /// # Errors
 /// Fails if the API server is unavailable, or the gateways' own namespace was not restored.
@@ -94,7 +93,8 @@ pub async fn run(
 /// takes them out of all Services, since their addresses may pass to other pods.
 ///
 /// # Errors
-/// Fails as [`run`] does, or if EndpointSlices cannot be listed or deleted.
+/// Fails as [`run`] does, or if EndpointSlices cannot be listed or deleted. Also fails if it finds
+/// neither the gateways nor a record of theirs, since `namespace` is then probably mistyped.
 pub async fn run_from_outside(
     client: Client,
     namespace: &str,
@@ -103,19 +103,61 @@ pub async fn run_from_outside(
     let gateways = with_timeout(read_gateways(&client, namespace))
         .await
         .map_err(|error| RestoreError::of_request("read the gateways", &error))?;
-    let config = gateways.as_ref().and_then(installed_config).or_else(|| {
-        report("found no gateways in this namespace; assuming a default installation");
-        default_config(namespace)
-    });
+    let config = gateways.as_ref().and_then(installed_config);
+    if gateways.is_some() && config.is_none() {
+        report("cannot read the gateways' options; assuming those of a default installation");
+    }
+    let config = config.or_else(|| default_config(namespace));
     let config = config.ok_or_else(|| RestoreError(format!("{namespace} is no namespace")))?;
 
-    let restored = run(client.clone(), &config, report).await;
+    // A hook may lack this permission, but a user who lacks it would miss all tenants.
+    if config.namespace_label.is_some() {
+        let namespaces = Api::<Namespace>::all(client.clone());
+        with_timeout(namespaces.list(&ListParams::default().limit(1)))
+            .await
+            .map_err(|error| RestoreError::of_request("list the namespaces", &error))?;
+    }
+
+    let restored = if gateways.is_some() {
+        run(client.clone(), &config, report).await
+    } else if has_records(&client, namespace).await? {
+        report("the gateways are gone; assuming the options of a default installation");
+        run(client.clone(), &config, report).await
+    } else {
+        Err(RestoreError(format!(
+            "found no gateways in the namespace {namespace}, and no workload that they have put to \
+             sleep; `kubectl get statefulsets --all-namespaces --selector \
+             app.kubernetes.io/name=slimfaas` lists the installations"
+        )))
+    };
 
     let ready = gateways.and_then(|gateways| gateways.status?.ready_replicas);
     if config.service_ports.is_some() && ready.unwrap_or(0) == 0 {
         delete_slices(client, &config, report).await?;
     }
     restored
+}
+
+/// Returns whether any namespace has a record of the gateways in the namespace `gateway`.
+async fn has_records(client: &Client, gateway: &str) -> Result<bool, RestoreError> {
+    let params = ListParams::default().fields(&format!("metadata.name={RECORDS}"));
+    let mut is_found = false;
+
+    Api::<ConfigMap>::all(client.clone())
+        .visit(params, |object| {
+            if let Some(records) = NamespaceRecords::of(object) {
+                is_found |= records
+                    .by_key
+                    .values()
+                    .any(|record| record.gateway == gateway);
+            }
+        })
+        .await
+        .map_err(|error| {
+            let action = format!("find the records of {gateway}, which has no gateways");
+            RestoreError::of_request(&action, &error.into())
+        })?;
+    Ok(is_found)
 }
 
 /// Deletes the EndpointSlices of the gateways with this `config`. One failure stops no other.
@@ -130,7 +172,7 @@ async fn delete_slices(
     let mut slices = Vec::new();
     api.visit(ListParams::default().labels(slice::SELECTOR), |slice| {
         let namespace: Arc<str> = slice.namespace().unwrap_or_default().into();
-        let owner = SliceOwner::of(&config.namespace, &served, &namespace);
+        let owner = SliceOwner::of(&served, &namespace);
         if owner.accepts(slice.owner_references()) {
             slices.push((namespace, slice.name_any()));
         }
@@ -252,10 +294,8 @@ impl<'a> Restorer<'a> {
     async fn served_namespaces(&self) -> Result<MetadataByNamespace, RestoreError> {
         let selection = NamespaceSelection::of(self.config);
         let mut served = MetadataByNamespace::new();
-        for name in &selection.names {
-            served.insert(Arc::clone(name), ObjectMeta::default());
-        }
-        if selection.label.is_none() {
+        served.insert(Arc::clone(&selection.own), ObjectMeta::default());
+        if !selection.is_cluster_wide() {
             return Ok(served);
         }
 

@@ -12,8 +12,7 @@ use slimfaas_kube_objects::namespaces::NamespaceSelection;
 use slimfaas_model::function::CustomKind;
 
 /// The options that decide what gateways can wake. The chart passes the same to its hooks.
-const OPTIONS: [&str; 5] = [
-    "SlimFaas__Namespaces",
+const OPTIONS: [&str; 4] = [
     "SlimFaas__NamespaceLabel",
     "SlimFaas__WorkloadKinds",
     "SlimFaas__Services__Ports",
@@ -104,15 +103,9 @@ mod tests {
 
     use super::*;
 
-    const INSTALLED: [&str; 5] = [
-        "shop",
-        "by=old",
-        "a.io/v1/Rollout/rollouts",
-        "20000-20999",
-        "",
-    ];
+    const INSTALLED: [&str; 4] = ["by=old", "a.io/v1/Rollout/rollouts", "20000-20999", ""];
 
-    fn config(values: [&str; 5]) -> Config {
+    fn config(values: [&str; 4]) -> Config {
         let options = OPTIONS.into_iter().zip(values);
         let env: Vec<_> = options
             .filter(|(_, value)| !value.is_empty())
@@ -137,7 +130,7 @@ mod tests {
             "matchLabels": {"team": team}, "except": [],
             "joins": {"key": "by", "value": "old"}, "annotations": annotations,
         });
-        config(["", "by=old", "", "", &policy.to_string()])
+        config(["by=old", "", "", &policy.to_string()])
     }
 
     #[test]
@@ -165,7 +158,6 @@ mod tests {
                 "preview".into(),
                 labelled(&json!({"by": "old", "team": "a"})),
             ),
-            ("shop".into(), ObjectMeta::default()),
         ]);
         let changed = OPTIONS.iter().position(|name| name.ends_with(option));
         let mut next = INSTALLED;
@@ -180,15 +172,13 @@ mod tests {
 
     #[test]
     fn drops_only_what_the_next_options_cannot_wake() {
-        check("Namespaces", "billing,shop", &[]);
-        check("Namespaces", "billing", &["shop"]);
         check("NamespaceLabel", "team=a", &[]);
         check("NamespaceLabel", "by=new", &["preview"]);
         check("NamespaceLabel", "", &["preview"]);
         check("WorkloadKinds", "a.io/v2/Rollout/rollouts", &[]);
         check("WorkloadKinds", "", &["Rollout"]);
         check("Ports", "21000-21999", &[]);
-        check("Ports", "", &["own", "preview", "shop"]);
+        check("Ports", "", &["own", "preview"]);
     }
 
     #[test]

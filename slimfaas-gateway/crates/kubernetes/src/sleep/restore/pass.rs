@@ -10,7 +10,7 @@ use kube::api::{DynamicObject, ListParams};
 use kube::{Client, ResourceExt};
 use serde_json::json;
 use slimfaas_kube_objects::api::Api;
-use slimfaas_kube_objects::client::{FORBIDDEN, NOT_FOUND, RequestError, with_timeout};
+use slimfaas_kube_objects::client::{NOT_FOUND, RequestError, with_timeout};
 use slimfaas_kube_objects::decode::Decode;
 use slimfaas_kube_objects::kinds::SleepKind;
 use slimfaas_kube_objects::workload::Workload;
@@ -81,11 +81,6 @@ impl<'a> RestorePass<'a> {
         let api = Api::<ConfigMap>::namespaced(self.client.clone(), namespace);
         let object = match with_timeout(api.get_opt(RECORDS)).await {
             Ok(object) => object,
-            Err(error) if error.code() == Some(FORBIDDEN) => {
-                return report(&format!(
-                    "skipped {namespace}: the namespace or its Role is gone"
-                ));
-            }
             Err(error) => return self.note_failure(&format!("read {RECORDS}"), &error),
         };
         let Some(records) = object.and_then(NamespaceRecords::of) else {

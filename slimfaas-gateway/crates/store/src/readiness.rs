@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use slimfaas_model::net::peer::Peer;
+use slimfaas_model::net::peer::{Peer, RecordedStore};
 use slimfaas_platform::clock::{self, Instant};
 use slimfaas_platform::readiness::{Readiness, ReadinessBlocker};
 use slimfaas_platform::workers::{changed_or_pending, wait_or_pending};
@@ -227,6 +227,7 @@ impl ReadinessWorker {
             .iter()
             .any(|problem| !matches!(problem.kind, Opening | NoLeader | CatchingUp));
 
+        let record = self.store.recorded();
         ReadinessInput {
             starting_for: progress.starting_since.map(|since| now - since),
             behind_for: progress.behind_since.map(|since| now - since),
@@ -234,7 +235,7 @@ impl ReadinessWorker {
             has_fault,
             has_peers: !peers.is_empty(),
             has_ready_peer: self.are_peers_probed
-                && may_a_ready_peer_have_a_log(&peers, &peer_statuses),
+                && may_a_ready_peer_have_a_log(&peers, &peer_statuses, &record),
             has_joined_peer: storing_peers(&peers, &peer_statuses).any(MemberStatus::is_full_copy),
         }
     }
@@ -242,16 +243,18 @@ impl ReadinessWorker {
 
 /// An empty peer has nothing that a rollout could lose. It may wait for a voter whose pod, with
 /// `OrderedReady`, is created only once this one is ready.
-fn may_a_ready_peer_have_a_log(peers: &[Peer], reports: &[MemberStatus]) -> bool {
-    peers
-        .iter()
-        .any(|peer| peer.ready && !reports_no_log(peer, reports))
-}
-
-fn reports_no_log(peer: &Peer, reports: &[MemberStatus]) -> bool {
-    reports
-        .iter()
-        .any(|report| *report.name == *peer.name && !report.has_log)
+fn may_a_ready_peer_have_a_log(
+    peers: &[Peer],
+    reports: &[MemberStatus],
+    record: &RecordedStore,
+) -> bool {
+    peers.iter().filter(|peer| peer.ready).any(|peer| {
+        match reports.iter().find(|report| *report.name == *peer.name) {
+            Some(report) => report.has_log,
+            // While a store is added to an installation, the former gateways report nothing.
+            None => *record != RecordedStore::Absent,
+        }
+    })
 }
 
 fn is_ready_peer(name: &str, peers: &[Peer]) -> bool {
@@ -307,7 +310,31 @@ async fn wait_until_member(store: &Store) {
 
 #[cfg(test)]
 mod tests {
+    use slimfaas_model::net::peer::{NOWHERE, StoreRecord};
+
     use super::*;
+
+    #[test]
+    fn a_silent_peer_has_no_log_only_if_no_store_has_ever_existed() {
+        let peers = [Peer {
+            name: "old".into(),
+            address: NOWHERE,
+            ready: true,
+        }];
+        let found = RecordedStore::Found(StoreRecord {
+            cluster: 1,
+            voters: ["old".to_owned()].into(),
+        });
+
+        for (record, expected) in [
+            (RecordedStore::Absent, false),
+            (RecordedStore::Unknown, true),
+            (found, true),
+        ] {
+            let may_have_log = may_a_ready_peer_have_a_log(&peers, &[], &record);
+            assert_eq!(may_have_log, expected, "{record:?}");
+        }
+    }
 
     #[test]
     fn unready_only_while_joining_or_behind_a_ready_peer() {

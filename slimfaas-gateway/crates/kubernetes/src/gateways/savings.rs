@@ -2,14 +2,14 @@
 //! need no volume, and write nothing to a namespace in a dry run.
 
 use k8s_openapi::ByteString;
-use k8s_openapi::api::core::v1::ConfigMap;
+use k8s_openapi::api::core::v1::{ConfigMap, Service};
 use kube::Resource;
-use kube::api::{Patch, PatchParams};
+use kube::api::{ListParams, Patch, PatchParams};
 use serde_json::json;
 use slimfaas_kube_objects::api::Api;
 use slimfaas_kube_objects::object::FIELD_MANAGER;
 
-use crate::uninstall_marker::read_gateways;
+use crate::uninstall_marker::GATEWAYS;
 
 const NAME: &str = "slimfaas-report";
 
@@ -29,14 +29,17 @@ pub(crate) async fn store(
     bytes: Vec<u8>,
 ) -> kube::Result<()> {
     // Kubernetes deletes the ConfigMap with its owner. Without one, it would outlast an uninstall.
-    let Some(gateways) = read_gateways(client, namespace).await? else {
+    // The StatefulSet cannot be the owner, because a change of the storage replaces it.
+    let services = Api::<Service>::namespaced(client.clone(), namespace);
+    let by_name = ListParams::default().fields(&format!("metadata.name={GATEWAYS}"));
+    let Some(service) = services.list(&by_name).await?.items.pop() else {
         return Ok(());
     };
 
     let object = json!({
         "apiVersion": "v1",
         "kind": "ConfigMap",
-        "metadata": {"name": NAME, "ownerReferences": [gateways.owner_ref(&())]},
+        "metadata": {"name": NAME, "ownerReferences": [service.owner_ref(&())]},
         "binaryData": {KEY: ByteString(bytes)},
     });
     let api = Api::<ConfigMap>::namespaced(client.clone(), namespace);

@@ -11,7 +11,7 @@ use slimfaas_model::codec::{Codec, Reader};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::net::client::ClientId;
-use slimfaas_model::net::peer::Peer;
+use slimfaas_model::net::peer::{Peer, RecordedStore};
 use slimfaas_peer::{PeerService, ServiceFuture};
 use slimfaas_platform::clock;
 use slimfaas_platform::workers::{changed_or_pending, wait_or_pending};
@@ -507,6 +507,11 @@ impl Store {
     pub(crate) fn open_files(&self) -> Option<SnapshotSource> {
         let node = self.inner.node().ok()?;
         Some(node.source.clone())
+    }
+
+    /// Returns the orchestrator's record of the store.
+    pub(crate) fn recorded(&self) -> RecordedStore {
+        self.inner.options.desired.borrow().store.clone()
     }
 
     /// Calls the listed peers in the name of `me`, and returns the status of those that answer.

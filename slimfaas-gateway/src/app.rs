@@ -620,8 +620,7 @@ async fn forward_changes(
 
 /// Creates the budget of `connections`, and the limits that depend on it.
 fn admission(config: &Config, connections: u64, instruments: &Instruments) -> (Admission, Limits) {
-    let has_several_namespaces =
-        config.namespace_label.is_some() || !config.other_namespaces.is_empty();
+    let has_several_namespaces = config.namespace_label.is_some();
     let admission = Admission::new(connections, has_several_namespaces);
     let for_metrics = admission.clone();
     instruments.budget("connections", move || for_metrics.state());

@@ -33,6 +33,12 @@ const RESOURCES: &[&str] = &[
     "clusterrolebindings",
 ];
 
+/// Stands for a ClusterRoleBinding among the namespaces in which gateways are authorized.
+pub const ALL_NAMESPACES: &str = "*";
+
+/// The key of the label that each installation declares, with the value `true`.
+pub const SERVED_LABEL: &str = "served";
+
 /// The parameter of a watch that begins with a list.
 const STREAMING_LIST: &str = "sendInitialEvents=true";
 
@@ -108,13 +114,16 @@ impl ApiServer {
     }
 
     /// Adds the gateways' ServiceAccount `slimfaas`, whose UID is `namespace`, and sets where it is
-    /// authorized.
+    /// authorized. It declares the [`SERVED_LABEL`], as any tenant can.
     pub fn install(&self, namespace: &str, authorized: &[&str]) {
         self.authorize(namespace, authorized);
 
         let labels = json!({"slimfaas.io/gateway": "true"});
-        let metadata =
-            json!({"name": "slimfaas", "namespace": namespace, "uid": namespace, "labels": labels});
+        let annotations = json!({"slimfaas.io/namespace-label": format!("{SERVED_LABEL}=true")});
+        let metadata = json!({
+            "name": "slimfaas", "namespace": namespace, "uid": namespace,
+            "labels": labels, "annotations": annotations,
+        });
         self.add_object("serviceaccounts", json!({"metadata": metadata}));
     }
 
@@ -366,7 +375,7 @@ impl State {
         let is_allowed = granted
             .into_iter()
             .flatten()
-            .any(|name| spec["resourceAttributes"]["namespace"] == *name);
+            .any(|name| name == ALL_NAMESPACES || spec["resourceAttributes"]["namespace"] == *name);
         review["status"] = json!({"allowed": is_allowed});
         review
     }

@@ -52,7 +52,10 @@ const BODIES_DIR: &str = "bodies";
 #[derive(Debug, thiserror::Error)]
 pub enum AsynchronousError {
     /// A directory cannot be created or inspected.
-    #[error("cannot use {dir} for queued requests: is it a directory that this process may write?")]
+    #[error(
+        "cannot use {dir} for queued requests: mount a writable volume there, or set \
+         SlimFaas__Store__Directory to a directory that this process may write"
+    )]
     Directory {
         /// Path of the directory.
         dir: PathBuf,

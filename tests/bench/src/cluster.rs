@@ -32,7 +32,6 @@ use xtask::packages::{path_variable, run as run_command};
 use xtask::terminal::{failure, line};
 
 use self::agent::{AgentFiles, ClusterAgent};
-use self::charts::Membership;
 use self::gateway::ClusterGateway;
 use self::pacing::step;
 use self::plane::ControlPlane;
@@ -53,14 +52,11 @@ mount -t bpf bpf /sys/fs/bpf";
 pub(crate) struct ClusterOptions {
     /// Parts to run
     #[arg(long, value_delimiter = ',')]
-    #[arg(default_value = "wakes,gateway,agent,listed,idle")]
+    #[arg(default_value = "wakes,gateway,agent,idle")]
     parts: Vec<ClusterPart>,
     /// Numbers of pods, in ascending order; each thousand has 15 namespaces and 10 nodes
     #[arg(long, value_delimiter = ',', default_value = "1000,5000,20000")]
     sizes: Vec<usize>,
-    /// How the gateway gets its namespaces
-    #[arg(long, default_value = "label")]
-    namespaces: Membership,
     /// Numbers of installations, in ascending order; `idle` counts requests once for each
     #[arg(long, value_delimiter = ',', default_value = "100")]
     installations: Vec<usize>,
@@ -84,8 +80,6 @@ enum ClusterPart {
     Gateway,
     /// The agent's memory, start and CPU time for a change, at each size
     Agent,
-    /// A gateway with a list of its namespaces, at the largest size
-    Listed,
     /// The requests of an idle agent, at the largest size
     Idle,
 }
@@ -169,7 +163,7 @@ fn measure(options: &ClusterOptions, report: &mut ClusterReport) -> Result<()> {
     // The wakes have an API server of their own. At its CPU limit, a single garbage collection of a
     // large cluster's cache would take longer than many of the patches.
     if options.has(ClusterPart::Wakes) {
-        report.wakes = Some(wakes::measure(&gateway, options.namespaces, options.wakes)?);
+        report.wakes = Some(wakes::measure(&gateway, options.wakes)?);
     }
     if options.parts.iter().all(|part| *part == ClusterPart::Wakes) {
         return Ok(());
@@ -205,7 +199,7 @@ impl GrowingCluster<'_> {
         step(&format!("growing the cluster to {pods} pods"));
         self.population.grow(&mut self.plane, pods)?;
         let namespaces = self.population.namespaces();
-        charts::install_gateway(&mut self.plane, self.options.namespaces, &namespaces)?;
+        charts::install_gateway(&mut self.plane)?;
 
         let mut figures = SizeFigures {
             pods,
@@ -220,7 +214,7 @@ impl GrowingCluster<'_> {
         }
 
         // The gateway also runs beside the agent, which reports to it.
-        let mut gateway = self.start_gateway(self.options.namespaces)?;
+        let mut gateway = self.start_gateway()?;
         if self.options.has(ClusterPart::Gateway) {
             figures.gateway = Some(gateway.measure(&self.plane)?);
         }
@@ -232,24 +226,15 @@ impl GrowingCluster<'_> {
     }
 
     fn measure_largest_size(&mut self, report: &mut ClusterReport) -> Result<()> {
-        // An agent reviews each namespace whose Roles change, so the idle one must start later.
-        if self.options.has(ClusterPart::Listed) {
-            charts::grant_namespaces(&mut self.plane, &self.population.namespaces())?;
-        }
-
         if !self.options.has(ClusterPart::Idle) {
-            return self.measure_listed(report);
+            return Ok(());
         }
 
         for &count in &self.options.installations {
             step(&format!("growing to {count} installations"));
             self.population.add_installations(&mut self.plane, count)?;
             let mut agent = ClusterAgent::start(&self.plane, &self.agent, &self.population)?;
-
-            // The agent's warm-up leaves time for this.
-            self.measure_listed(report)?;
-
-            let _gateway = self.start_gateway(self.options.namespaces)?;
+            let _gateway = self.start_gateway()?;
             let duration = Duration::from_secs(self.options.idle_seconds);
             report
                 .idle
@@ -258,19 +243,8 @@ impl GrowingCluster<'_> {
         Ok(())
     }
 
-    /// Measures a gateway with a list of all namespaces, unless that is done or not asked for.
-    fn measure_listed(&mut self, report: &mut ClusterReport) -> Result<()> {
-        if !self.options.has(ClusterPart::Listed) || report.listed.is_some() {
-            return Ok(());
-        }
-
-        let mut gateway = self.start_gateway(Membership::List)?;
-        report.listed = Some(gateway.measure(&self.plane)?);
-        Ok(())
-    }
-
-    fn start_gateway(&self, membership: Membership) -> Result<ClusterGateway> {
+    fn start_gateway(&self) -> Result<ClusterGateway> {
         let namespaces = self.population.namespaces();
-        ClusterGateway::start(&self.plane, &self.gateway, membership, &namespaces)
+        ClusterGateway::start(&self.plane, &self.gateway, &namespaces)
     }
 }

@@ -114,7 +114,6 @@ pub(crate) fn measure(pods: u32) -> Result<()> {
 async fn connect() -> Result<Arc<KubeOrchestrator>> {
     let options = KubeOptions {
         namespace: NAMESPACE.to_owned(),
-        other_namespaces: Vec::new(),
         namespace_label: None,
         namespace_policy: None,
         workload_kinds: Vec::new(),

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use slimfaas_agent::kernel::attached_programs;
-use slimfaas_tests::api_server::{ApiServer, pod};
+use slimfaas_tests::api_server::{ALL_NAMESPACES, ApiServer, SERVED_LABEL, pod};
 use slimfaas_tests::http1;
 use slimfaas_tests::process::{Scratch, Server, free_address};
 use slimfaas_tests::tools::agent_binary;
@@ -61,7 +61,9 @@ impl AgentSetup {
 
     /// Adds an installation in `faas` with authority over `shop`, and its gateway on another node.
     pub(super) fn add_gateway(&self, address: SocketAddr) {
-        self.api.install("faas", &["shop"]);
+        self.api.install("faas", &[ALL_NAMESPACES]);
+        self.annotate_namespace("shop", &json!({}));
+
         let mut gateway = pod("remote-gateway", "faas", "StatefulSet", "slimfaas");
         gateway["spec"] = json!({
             "nodeName": "n2", "serviceAccountName": "slimfaas",
@@ -71,9 +73,11 @@ impl AgentSetup {
         self.api.add_object("pods", gateway);
     }
 
-    /// Replaces the annotations of a Namespace.
+    /// Replaces the annotations of a Namespace. Only `shop` has the label of the installation.
     pub(super) fn annotate_namespace(&self, name: &str, annotations: &Value) {
-        let metadata = json!({"name": name, "uid": name, "annotations": annotations});
+        let labels = json!({SERVED_LABEL: (name == "shop").to_string()});
+        let metadata =
+            json!({"name": name, "uid": name, "labels": labels, "annotations": annotations});
         self.api
             .add_object("namespaces", json!({"metadata": metadata}));
     }
@@ -331,15 +335,19 @@ fn a_deleted_role_binding_ends_the_authority_of_a_gateway() {
     with_fixture("a_deleted_role_binding", |fixture| {
         let shop = Shop::open(fixture)?;
         let api = &shop.setup.api;
-        let metadata = json!({"name": "slimfaas-faas", "namespace": "shop", "uid": "binding"});
-        api.add_object("rolebindings", json!({"metadata": metadata}));
+        let binding = json!({
+            "metadata": {"name": "slimfaas-faas", "uid": "binding"},
+            "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "slimfaas-faas"},
+            "subjects": [{"kind": "ServiceAccount", "name": "slimfaas", "namespace": "faas"}],
+        });
+        api.add_object("clusterrolebindings", binding);
         let mut gateway = shop.start("faas/slimfaas", json!({}))?;
         let _agent = shop.setup.start_agent_with(&[])?;
         wait("the gateway connects", || reaches(&mut gateway, PORTS[0]))?;
 
         // The ServiceAccount does not change, and no routine review is due before the timeout.
         api.authorize("faas", &[]);
-        api.delete("rolebindings", "binding");
+        api.delete("clusterrolebindings", "binding");
         wait("the gateway loses its authority", || {
             Ok(!reaches(&mut gateway, PORTS[0])?)
         })

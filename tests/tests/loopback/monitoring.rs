@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use slimfaas_tests::gateway::{loopback, reserve_ports};
-use slimfaas_tests::manifests::{alert_rules, deploy};
+use slimfaas_tests::manifests::{alert_rules, monitoring};
 use slimfaas_tests::process::{Scratch, Server};
 use slimfaas_tests::wait::eventually;
 use slimfaas_tests::{require, tools};
@@ -86,7 +86,7 @@ impl Prometheus {
 
 /// Returns the query of the panel that contains `text`, for all functions.
 fn panel(text: &str) -> Result<String> {
-    let dashboard = std::fs::read_to_string(deploy().join("monitoring/dashboard.json"))?;
+    let dashboard = std::fs::read_to_string(monitoring().join("dashboard.json"))?;
     let dashboard: Value = serde_json::from_str(&dashboard)?;
 
     let panels = dashboard["panels"].as_array().context("it has panels")?;

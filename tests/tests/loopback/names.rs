@@ -39,6 +39,8 @@ fn pod(namespace: &str, kind: &str, owner: &str, host: u8) -> Value {
 impl Installation {
     fn start() -> Result<Self> {
         let api = ApiServer::start()?;
+        let team = json!({"name": "team", "uid": "team", "labels": {"served": "true"}});
+        api.add_object("namespaces", json!({"metadata": team}));
         api.add_object("pods", pod("demo", "DaemonSet", "insider", INSIDER));
         api.add_object("pods", pod("demo", "StatefulSet", "slimfaas", 1));
 
@@ -52,7 +54,11 @@ impl Installation {
             .set("SlimFaas__Orchestrator", "Kubernetes")
             .set("KUBECONFIG", kubeconfig.display())
             .set("SlimFaas__Namespace", "demo")
-            .set("SlimFaas__Namespaces", "team")
+            .set("SlimFaas__NamespaceLabel", "served=true")
+            .set(
+                "SlimFaas__HostNamespaces",
+                "blog.apps.example=team,blog.demo.apps.example=team",
+            )
             .set("SlimFaas__FunctionDomains", "apps.example")
             .set(
                 "SlimFaas__JobsConfiguration",

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use slimfaas_tests::backend::{Backend, ok};
 use slimfaas_tests::gateway::Gateway;
 use slimfaas_tests::http1::{self, Answer, Connection};
-use slimfaas_tests::manifests::deploy;
+use slimfaas_tests::manifests::monitoring;
 use slimfaas_tests::process::Scratch;
 use slimfaas_tests::queue::{
     LIMIT, Producer, TOKEN, annotations, change, fixed, reconfigure, status,
@@ -73,7 +73,7 @@ impl Stage {
 
     /// Waits until a metric that a default alert watches is above zero.
     fn alerts_by(&self, metric: &str) -> Result<()> {
-        let alerts = std::fs::read_to_string(deploy().join("monitoring/alerts.yaml"))?;
+        let alerts = std::fs::read_to_string(monitoring().join("alerts.yaml"))?;
         assert!(alerts.contains(&format!("({metric}) > ")));
 
         wait_until(metric, LIMIT, || {

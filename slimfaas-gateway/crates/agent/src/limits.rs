@@ -34,9 +34,6 @@ pub(crate) enum AgentLimit {
     /// Pairs of an installation and another namespace that are reviewed.
     #[error("the functions of an installation in the namespace may not sleep by their Services")]
     AccessReviews,
-    /// Length of the annotations in which an installation declares its namespaces.
-    #[error("an installation in the namespace is reviewed as if it declared no namespaces")]
-    Declaration,
     /// Gateways in one namespace.
     #[error("further gateways in the namespace get no reports")]
     Gateways,

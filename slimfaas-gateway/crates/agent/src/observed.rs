@@ -207,9 +207,6 @@ impl ObservedState {
         self.pods
             .mark_service_account(&namespace, &installation.name);
 
-        if let Some(limit) = account.exceeded {
-            self.exceeded.insert(limit, Arc::clone(&namespace));
-        }
         if let Some(limit) = self.authority.put(installation, account) {
             self.exceeded.insert(limit, namespace);
         }

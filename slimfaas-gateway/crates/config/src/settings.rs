@@ -26,8 +26,6 @@ use crate::{jobs, otlp};
 pub struct Config {
     /// The gateway's own namespace, whose functions are called by their plain names.
     pub namespace: String,
-    /// Further namespaces whose functions are served.
-    pub other_namespaces: Vec<String>,
     /// The label by which further namespaces join at run time.
     pub namespace_label: Option<NamespaceLabel>,
     /// The policy that makes groups of further namespaces.

@@ -326,21 +326,15 @@ mod tests {
     }
 
     #[test]
-    fn all_roles_grant_exactly_these_kinds() {
+    fn the_chart_grants_exactly_these_kinds() {
         let deploy = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../deploy");
         let watched: Vec<_> = KINDS.iter().map(|info| info.plural).collect();
         let scaled: Vec<_> = KINDS.iter().map(KindInfo::scale_resource).collect();
 
-        for file in [
-            "helm/slimfaas/templates/_labels.tpl",
-            "kustomize/base/rbac.yaml",
-            "kustomize/components/namespaces/functions/rbac.yaml",
-        ] {
-            let role = fs::read_to_string(deploy.join(file)).unwrap();
-            for resources in [watched.join(", "), scaled.join(", ")] {
-                let rule = format!("resources: [{resources}]");
-                assert!(role.contains(&rule), "{file} lacks `{rule}`");
-            }
+        let rules = fs::read_to_string(deploy.join("helm/slimfaas/templates/_rbac.tpl")).unwrap();
+        for resources in [watched.join(", "), scaled.join(", ")] {
+            let rule = format!("resources: [{resources}]");
+            assert!(rules.contains(&rule), "the chart lacks `{rule}`");
         }
     }
 }

@@ -1,11 +1,9 @@
-//! Selects the namespaces that a gateway serves, and the scopes of its watches. Pure.
+//! Selects the namespaces that a gateway serves, and the scope of its watches. Pure.
 //!
-//! A gateway has one set of watches for each namespace in its options. If namespaces can join by a
-//! label, it has one set for the whole cluster instead, so that a namespace that joins needs no
-//! watches of its own.
+//! A gateway watches its own namespace. If others can join by a label, it watches the whole cluster
+//! instead, so that a namespace that joins needs no watches of its own.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -72,7 +70,7 @@ pub fn apply_policy(policy: &NamespacePolicy, name: &str, namespace: &mut Object
 }
 
 /// The objects that one watch covers.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WatchScope {
     /// The objects of all namespaces.
     Cluster,
@@ -80,20 +78,11 @@ pub enum WatchScope {
     Namespace(Arc<str>),
 }
 
-impl fmt::Display for WatchScope {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Cluster => formatter.write_str("the cluster"),
-            Self::Namespace(name) => formatter.write_str(name),
-        }
-    }
-}
-
 /// The namespaces that a gateway serves, as its options describe them.
 #[derive(Clone)]
 pub struct NamespaceSelection {
-    /// The namespaces that need no label, including the gateway's own.
-    pub names: BTreeSet<Arc<str>>,
+    /// The gateway's own namespace, which needs no label.
+    pub own: Arc<str>,
     /// The label by which further namespaces join.
     pub label: Option<NamespaceLabel>,
     /// The policy that gives further namespaces that label.
@@ -101,22 +90,12 @@ pub struct NamespaceSelection {
 }
 
 impl NamespaceSelection {
-    /// Selects the gateway's `own` namespace, the `others`, and those with the `label`.
-    pub fn new(own: &str, others: &[String], label: Option<NamespaceLabel>) -> Self {
-        let names = others.iter().map(String::as_str).chain([own]);
-        Self {
-            names: names.map(Arc::from).collect(),
-            label,
-            policy: None,
-        }
-    }
-
     /// Returns the selection of the gateways with this `config`.
     pub fn of(config: &Config) -> Self {
-        let label = config.namespace_label.clone();
         Self {
+            own: config.namespace.as_str().into(),
+            label: config.namespace_label.clone(),
             policy: config.namespace_policy.clone(),
-            ..Self::new(&config.namespace, &config.other_namespaces, label)
         }
     }
 
@@ -132,21 +111,26 @@ impl NamespaceSelection {
     /// Returns whether the namespace with this name and these [`effective_labels`] is served.
     pub fn includes(&self, name: &str, labels: &BTreeMap<String, String>) -> bool {
         let has_label = self.label.as_ref().is_some_and(|own| own.is_among(labels));
-        has_label || self.names.contains(name)
+        has_label || self.is_own(name)
     }
 
-    /// Returns whether the gateway may ever serve another namespace than its own.
-    pub fn may_be_several(&self) -> bool {
-        self.label.is_some() || self.names.len() > 1
+    /// Returns whether this is the name of the gateway's own namespace.
+    pub fn is_own(&self, name: &str) -> bool {
+        *self.own == *name
     }
 
-    /// Returns the scopes in which each kind is watched.
-    pub fn scopes(&self) -> Vec<WatchScope> {
-        if self.label.is_some() {
-            return vec![WatchScope::Cluster];
+    /// Returns whether other namespaces can join.
+    pub fn is_cluster_wide(&self) -> bool {
+        self.label.is_some()
+    }
+
+    /// Returns the scope in which each kind is watched.
+    pub fn scope(&self) -> WatchScope {
+        if self.is_cluster_wide() {
+            WatchScope::Cluster
+        } else {
+            WatchScope::Namespace(Arc::clone(&self.own))
         }
-        let names = self.names.iter().cloned();
-        names.map(WatchScope::Namespace).collect()
     }
 }
 

@@ -85,24 +85,18 @@ pub(crate) struct FactIntake {
 
 impl FactIntake {
     /// Creates the intake with this `memory_limit` for objects, in bytes.
-    pub(crate) fn new(
-        own_namespace: &str,
-        selection: &NamespaceSelection,
-        memory_limit: Option<u64>,
-    ) -> Arc<Self> {
+    pub(crate) fn new(selection: &NamespaceSelection, memory_limit: Option<u64>) -> Arc<Self> {
         let ledger_changed = Arc::default();
         let mut ledger =
-            NamespaceLedger::new(own_namespace, memory_limit, Arc::clone(&ledger_changed));
-        for name in &selection.names {
-            ledger.select(name);
-        }
+            NamespaceLedger::new(&selection.own, memory_limit, Arc::clone(&ledger_changed));
+        ledger.select(&selection.own);
 
         let intake = Self {
             ledger: Mutex::new(ledger),
             ledger_changed,
             has_selection: SetOnce::new(),
         };
-        if selection.label.is_none() {
+        if !selection.is_cluster_wide() {
             intake.start_watches();
         }
         Arc::new(intake)

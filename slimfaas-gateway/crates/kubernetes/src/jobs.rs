@@ -21,13 +21,12 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RunId;
 use slimfaas_orchestrator::jobs::DiscoveredJobs;
 use slimfaas_orchestrator::seen_runs::SeenRuns;
-use slimfaas_platform::clock;
 use slimfaas_platform::workers::send_if_changed;
+use slimfaas_registry::listing::Listing;
 use tokio::sync::{Notify, watch};
 
 use self::object::CronJobDefinition;
 use self::seen::ObservedRun;
-use crate::first_lists::FirstLists;
 use crate::index::Index;
 use crate::index::namespaces::ServedNamespaces;
 use crate::intake::{Charged, FactIntake, FactPurpose};
@@ -36,8 +35,7 @@ use crate::intake::{Charged, FactIntake, FactPurpose};
 pub(crate) struct KubeJobs {
     state: Mutex<JobsState>,
     pub(crate) definitions: watch::Sender<Arc<DiscoveredJobs>>,
-    /// `None` until the Jobs of the gateway's own namespace are listed. A run that is missing here
-    /// is looked up directly, so other namespaces need not be awaited.
+    /// `None` until the Jobs are listed. A run that is missing here is looked up directly.
     pub(crate) runs: watch::Sender<Option<Arc<SeenRuns>>>,
     /// Counts the changes of pods, which refine the states of runs.
     pub(crate) pods: watch::Sender<u64>,
@@ -47,21 +45,15 @@ pub(crate) struct KubeJobs {
 struct JobsState {
     definitions: BTreeMap<Uid, CronJobDefinition>,
     runs: BTreeMap<Uid, ObservedRun>,
-    definition_lists: FirstLists<()>,
-    run_lists: FirstLists<()>,
+    are_definitions_listed: bool,
+    are_runs_listed: bool,
     /// A copy from the index, so that definitions are published without its lock.
     served: ServedNamespaces,
 }
 
-#[derive(Clone)]
-pub(crate) struct JobWatch {
-    resource: JobResource,
-    scope: WatchScope,
-}
-
 #[derive(Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
 #[strum(serialize_all = "lowercase")]
-enum JobResource {
+pub(crate) enum JobResource {
     CronJobs,
     Jobs,
 }
@@ -69,7 +61,7 @@ enum JobResource {
 pub(crate) enum JobEvent {
     Definition(Uid, Box<CronJobDefinition>),
     Run(Uid, Box<ObservedRun>),
-    Notice(JobWatch, WatchNotice),
+    Notice(JobResource, WatchNotice),
 }
 
 impl Charged for JobEvent {
@@ -88,12 +80,12 @@ impl Charged for JobEvent {
 }
 
 impl KubeJobs {
-    pub(crate) fn new(scopes: &[WatchScope]) -> Self {
+    pub(crate) fn new() -> Self {
         let state = JobsState {
             definitions: BTreeMap::new(),
             runs: BTreeMap::new(),
-            definition_lists: FirstLists::new(scopes, &[()], clock::now()),
-            run_lists: FirstLists::new(scopes, &[()], clock::now()),
+            are_definitions_listed: false,
+            are_runs_listed: false,
             served: ServedNamespaces::NONE,
         };
 
@@ -152,8 +144,11 @@ impl KubeJobs {
             .map(|definition| (definition.id.clone(), definition.job.clone()))
             .collect();
 
-        let listing = state.definition_lists.listing();
-        let listing = listing.intersection(&state.served.listing);
+        let listing = if state.are_definitions_listed {
+            state.served.listing.clone()
+        } else {
+            Listing::Nothing
+        };
         send_if_changed(
             &self.definitions,
             Arc::new(DiscoveredJobs { listing, jobs }),
@@ -161,9 +156,9 @@ impl KubeJobs {
     }
 
     /// Publishes the runs of the served namespaces, with what the `index` knows of their pods.
-    pub(crate) fn publish_runs(&self, index: &Index, own_namespace: &Arc<str>) {
+    pub(crate) fn publish_runs(&self, index: &Index, own_namespace: &str) {
         let state = self.state.lock();
-        if !state.run_lists.covers(own_namespace) || !index.namespaces.serves(own_namespace) {
+        if !state.are_runs_listed || !index.namespaces.serves(own_namespace) {
             return;
         }
 
@@ -206,17 +201,18 @@ impl JobsState {
                 let removed = self.definitions.remove(&uid);
                 removed.is_some_and(|removed| self.served.includes(&removed.id.namespace))
             }
-            JobEvent::Notice(watch, WatchNotice::Listed) => {
-                self.lists_of(watch.resource)
-                    .complete(&watch.scope, (), clock::now())
+            JobEvent::Notice(JobResource::CronJobs, WatchNotice::Listed) => {
+                !std::mem::replace(&mut self.are_definitions_listed, true)
             }
-            JobEvent::Notice(watch, WatchNotice::Failed(error)) => {
-                if permissions.report_if_watch_denied(&error) {
-                    return self.lists_of(watch.resource).deny(&watch.scope, ());
+            JobEvent::Notice(JobResource::Jobs, WatchNotice::Listed) => {
+                self.are_runs_listed = true;
+                false
+            }
+            JobEvent::Notice(resource, WatchNotice::Failed(error)) => {
+                if !permissions.report_if_watch_denied(&error) {
+                    let kind = <&str>::from(resource);
+                    tracing::warn!(kind, error = %format_args!("{error:#}"), "a watch failed; will retry");
                 }
-
-                let kind = <&str>::from(watch.resource);
-                tracing::warn!(kind, error = %format_args!("{error:#}"), "a watch failed; will retry");
                 false
             }
         }
@@ -236,50 +232,30 @@ impl JobsState {
         self.definitions.insert(uid, definition);
         has_changed && is_served
     }
-
-    fn lists_of(&mut self, resource: JobResource) -> &mut FirstLists<()> {
-        match resource {
-            JobResource::CronJobs => &mut self.definition_lists,
-            JobResource::Jobs => &mut self.run_lists,
-        }
-    }
 }
 
 /// Starts the watches of CronJobs and Jobs.
 pub(crate) fn watch_all(
     intake: &Arc<FactIntake>,
     client: &Client,
-    scopes: &[WatchScope],
+    scope: &WatchScope,
 ) -> SelectAll<BoxStream<'static, JobEvent>> {
     let mut events = SelectAll::new();
-    for scope in scopes {
-        events.push(intake.follow(
-            watches::api(client, scope),
-            watches::config(),
-            read_definition,
-            wrap_notice(JobResource::CronJobs, scope),
-        ));
+    events.push(intake.follow(
+        watches::api(client, scope),
+        watches::config(),
+        read_definition,
+        |notice| JobEvent::Notice(JobResource::CronJobs, notice),
+    ));
 
-        // Only the Jobs that SlimFaas created have a run id label.
-        events.push(intake.follow(
-            watches::api(client, scope),
-            watches::config().labels(object::RUN_ID),
-            read_run,
-            wrap_notice(JobResource::Jobs, scope),
-        ));
-    }
+    // Only the Jobs that SlimFaas created have a run id label.
+    events.push(intake.follow(
+        watches::api(client, scope),
+        watches::config().labels(object::RUN_ID),
+        read_run,
+        |notice| JobEvent::Notice(JobResource::Jobs, notice),
+    ));
     events
-}
-
-fn wrap_notice(
-    resource: JobResource,
-    scope: &WatchScope,
-) -> impl Fn(WatchNotice) -> JobEvent + use<> {
-    let watch = JobWatch {
-        resource,
-        scope: scope.clone(),
-    };
-    move |notice| JobEvent::Notice(watch.clone(), notice)
 }
 
 fn log_problems(definition: &CronJobDefinition) {
@@ -303,7 +279,6 @@ fn read_run(job: Job) -> Option<JobEvent> {
 mod tests {
     use serde_json::json;
     use slimfaas_kube_objects::fixtures::decoded;
-    use slimfaas_registry::listing::Listing;
 
     use super::*;
 
@@ -328,7 +303,7 @@ mod tests {
 
     #[test]
     fn definitions_are_published_again_only_if_a_served_one_has_changed() {
-        let jobs = KubeJobs::new(&[WatchScope::Cluster]);
+        let jobs = KubeJobs::new();
         jobs.set_served(serving("shop"));
 
         for (namespace, image, expected) in [

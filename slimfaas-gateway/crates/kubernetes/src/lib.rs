@@ -5,7 +5,7 @@
 //!
 //! 1. `worker` watches the API server, and receives the facts that [`slimfaas_kube_objects`]
 //!    extracts. `intake` keeps each namespace within its budget of memory, and `first_lists`
-//!    tracks which namespaces are listed.
+//!    tracks which kinds are listed.
 //! 2. `index` joins the facts, and resolves each function's
 //!    [`FunctionPlan`](slimfaas_model::plan::FunctionPlan). `record_rules` tells it which workloads
 //!    sleep, and `rollout_rules` which are being released. `jobs` tracks CronJobs and their runs.
@@ -19,7 +19,7 @@
 //! 6. `status` grants the wishes of each namespace, and writes its status.
 //!
 //! `state` holds what these tasks share, and `gateways` elects their leader. [`offline`] and
-//! [`restore`] serve the command line. `spread` separates gateways that share a node.
+//! [`restore`] serve the command line.
 #![deny(missing_docs, clippy::missing_errors_doc)]
 
 mod consent;
@@ -40,7 +40,6 @@ mod rollout_rules;
 mod services;
 mod sleep;
 mod slice_owner;
-mod spread;
 mod state;
 mod status;
 mod turns;

@@ -261,6 +261,18 @@ impl CallerIndex for KubeOrchestrator {
         self.index().pods.awaits_addresses(namespace)
     }
 
+    fn is_tenant(&self, namespace: &str) -> bool {
+        namespace != self.options.namespace && !self.index().namespaces.is_foreign(namespace)
+    }
+
+    fn awaits_tenant_addresses(&self) -> bool {
+        let index = self.index();
+        let mut new_pods = index.pods.awaiting_address(|namespace| {
+            namespace != self.options.namespace && index.namespaces.serves(namespace)
+        });
+        new_pods.next().is_some()
+    }
+
     fn check_policies(&self, query: PolicyQuery<'_>) -> PolicyVerdict {
         self.index().check_policies(query, self.this_gateway())
     }

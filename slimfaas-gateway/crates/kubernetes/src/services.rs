@@ -26,7 +26,6 @@ use kube::{Client, ResourceExt};
 use slimfaas_kube_objects::api::Api;
 use slimfaas_kube_objects::bounds;
 use slimfaas_kube_objects::client::{CONFLICT, NOT_FOUND};
-use slimfaas_kube_objects::namespaces::WatchScope;
 use slimfaas_kube_objects::object::{FIELD_MANAGER, Uid};
 use slimfaas_kube_objects::services::slice;
 use slimfaas_kube_objects::services::slice::ServiceSlice;
@@ -48,7 +47,6 @@ use slimfaas_registry::view::Function;
 use self::decide::{PodSummary, SliceWrite, SwitchFacts, SwitchedFunction};
 use self::own_nodes::OwnNodes;
 use self::ports::PortPool;
-use crate::first_lists::FirstLists;
 use crate::index::Index;
 use crate::index::addresses::FunctionAddresses;
 use crate::index::gateways::{ReadyGateways, ready_gateways};
@@ -73,7 +71,7 @@ const WATCH_BATCH_MAX: usize = 512;
 /// An event of the watch of EndpointSlices.
 enum SliceChange {
     Applied(Uid, ServiceSlice),
-    Notice(WatchScope, WatchNotice),
+    Notice(WatchNotice),
 }
 
 impl Charged for SliceChange {
@@ -92,8 +90,8 @@ impl Charged for SliceChange {
 
 struct SwitchWorker {
     kube: Arc<KubeOrchestrator>,
-    /// The first lists of slices.
-    lists: FirstLists<()>,
+    /// The first list of slices is not complete.
+    awaits_list: bool,
     /// The functions that have slices, or ask for them.
     functions: BTreeMap<FunctionId, SwitchedFunction>,
     /// The function of each slice.
@@ -120,23 +118,18 @@ pub(crate) async fn run(
     mut end: drain::Watch,
 ) {
     // Without the option, the gateway has no permission to list slices.
-    let scopes = match kube.options.service_ports {
-        Some(_) => kube.namespaces.scopes(),
-        None => Vec::new(),
+    let changes = match kube.options.service_ports {
+        Some(_) => watch_slices(&kube),
+        None => stream::empty().boxed(),
     };
-    let watches = scopes
-        .iter()
-        .map(|scope| watch_slices(&kube, scope.clone()));
-    let mut changes = stream::select_all(watches).ready_chunks(WATCH_BATCH_MAX);
+    let mut changes = changes.ready_chunks(WATCH_BATCH_MAX);
 
-    let mut worker = SwitchWorker::new(Arc::clone(&kube), &scopes);
-    let own_namespace = kube.options.namespace.as_str().into();
+    let mut worker = SwitchWorker::new(Arc::clone(&kube));
     let mut readiness_blocker = Some(readiness_blocker);
 
     loop {
         // With an incomplete list of slices, the leader could assign a port that is in use.
-        let start_time = worker.lists.start_time(&own_namespace);
-        if readiness_blocker.is_none() || start_time.is_some_and(|time| time <= clock::now()) {
+        if !worker.awaits_list {
             worker.reconcile_due().await;
             worker.publish_is_endpoint();
             if worker.turns.round().is_empty() {
@@ -158,24 +151,20 @@ pub(crate) async fn run(
     }
 }
 
-fn watch_slices(
-    kube: &Arc<KubeOrchestrator>,
-    scope: WatchScope,
-) -> BoxStream<'static, SliceChange> {
+fn watch_slices(kube: &Arc<KubeOrchestrator>) -> BoxStream<'static, SliceChange> {
     let reader = Arc::clone(kube);
     kube.intake.follow(
-        watches::api(&kube.clients.background, &scope),
+        watches::api(&kube.clients.background, &kube.namespaces.scope()),
         watches::config().labels(slice::SELECTOR),
         move |object| read_slice(&reader, &object),
-        move |notice| SliceChange::Notice(scope.clone(), notice),
+        SliceChange::Notice,
     )
 }
 
 /// Reads a slice, unless it belongs to another installation.
 fn read_slice(kube: &KubeOrchestrator, object: &EndpointSlice) -> Option<SliceChange> {
     let slice = ServiceSlice::of(object)?;
-    let gateway = &kube.options.namespace;
-    let owner = SliceOwner::of(gateway, &kube.namespaces, &slice.function.namespace);
+    let owner = SliceOwner::of(&kube.namespaces, &slice.function.namespace);
     if !owner.accepts(object.owner_references()) {
         return None;
     }
@@ -183,11 +172,11 @@ fn read_slice(kube: &KubeOrchestrator, object: &EndpointSlice) -> Option<SliceCh
 }
 
 impl SwitchWorker {
-    fn new(kube: Arc<KubeOrchestrator>, scopes: &[WatchScope]) -> Self {
+    fn new(kube: Arc<KubeOrchestrator>) -> Self {
         Self {
             turns: TurnQueue::new(&kube.options.namespace),
+            awaits_list: kube.options.service_ports.is_some(),
             kube,
-            lists: FirstLists::new(scopes, &[()], clock::now()),
             functions: BTreeMap::new(),
             owners: BTreeMap::new(),
             gateways: ReadyGateways::default(),
@@ -223,24 +212,24 @@ impl SwitchWorker {
         for change in changes {
             match change {
                 SliceChange::Applied(uid, slice) => self.put_slice(uid, slice),
-                SliceChange::Notice(scope, notice) => self.apply_notice(&scope, notice),
+                SliceChange::Notice(notice) => self.apply_notice(notice),
             }
         }
         self.publish_ports();
     }
 
-    fn apply_notice(&mut self, scope: &WatchScope, notice: WatchNotice) {
+    fn apply_notice(&mut self, notice: WatchNotice) {
         match notice {
             WatchNotice::Gone(uid) => self.remove_slice(&uid),
             WatchNotice::Listed => {
                 self.due.append(&mut self.unknown);
-                self.lists.complete(scope, (), clock::now());
+                self.awaits_list = false;
             }
             WatchNotice::Failed(error) => {
                 let is_denied = self.kube.report_watch_failure("endpointslices", &error);
                 if is_denied {
                     // Functions are served even without permission to list slices.
-                    self.lists.complete(scope, (), clock::now());
+                    self.awaits_list = false;
                 }
             }
         }
@@ -359,7 +348,7 @@ impl SwitchWorker {
             .namespaces
             .listing()
             .is_settled(&id.namespace);
-        if !is_listed || !self.lists.covers(&id.namespace) {
+        if !is_listed {
             return false;
         }
 
@@ -547,7 +536,7 @@ impl SwitchWorker {
             range: self.kube.options.service_ports.clone()?,
             recorded: &recorded.borrow(),
             others: &self.functions,
-            has_several_namespaces: self.kube.namespaces.may_be_several(),
+            has_several_namespaces: self.kube.namespaces.is_cluster_wide(),
         };
         state.ports = pool.assign(id, state, &targets);
         if state.ports.len() == targets.len() {
@@ -670,7 +659,7 @@ impl SwitchWorker {
         addresses: &FunctionAddresses,
         state: &SwitchedFunction,
     ) {
-        if !self.kube.switches.knows_services_of(&id.namespace) {
+        if self.kube.switches.are_services_denied() {
             return;
         }
         let Some(write) = state.plan_write(&desired, addresses) else {
@@ -678,8 +667,7 @@ impl SwitchWorker {
         };
 
         let client = self.kube.clients.background.clone();
-        let gateway = &self.kube.options.namespace;
-        let owner = SliceOwner::of(gateway, &self.kube.namespaces, &id.namespace);
+        let owner = SliceOwner::of(&self.kube.namespaces, &id.namespace);
         let request = send(client, Arc::clone(&id.namespace), owner, write);
         self.writes
             .offer(&id.namespace, id.clone(), desired, request);

@@ -9,7 +9,7 @@ use kube::{Client, Resource};
 use slimfaas_kube_objects::api::Api;
 use slimfaas_kube_objects::namespaces::NamespaceSelection;
 
-/// Name of the RoleBinding in each namespace that the gateway's options name.
+/// Name of the RoleBinding in the gateway's own namespace.
 const ROLE_BINDING: &str = "slimfaas-services";
 
 pub(crate) enum SliceOwner {
@@ -23,13 +23,13 @@ pub(crate) enum SliceOwner {
 }
 
 impl SliceOwner {
-    /// Returns the owner in `namespace`, for the installation in the namespace `gateway`.
-    pub(crate) fn of(gateway: &str, served: &NamespaceSelection, namespace: &Arc<str>) -> Self {
-        if served.names.contains(namespace) {
+    /// Returns the owner in `namespace`, for the installation with this selection.
+    pub(crate) fn of(served: &NamespaceSelection, namespace: &Arc<str>) -> Self {
+        if served.is_own(namespace) {
             let namespace = Arc::clone(namespace);
             Self::RoleBinding { namespace }
         } else {
-            let name = format!("slimfaas-{gateway}");
+            let name = format!("slimfaas-{}", served.own);
             Self::ClusterRoleBinding { name }
         }
     }

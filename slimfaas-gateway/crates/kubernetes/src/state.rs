@@ -48,8 +48,6 @@ const LEASE: &str = "slimfaas";
 pub struct KubeOptions {
     /// The gateway's own namespace, which contains its Lease.
     pub namespace: String,
-    /// Further namespaces whose functions are served.
-    pub other_namespaces: Vec<String>,
     /// The label by which further namespaces join at run time.
     pub namespace_label: Option<NamespaceLabel>,
     /// The policy that makes groups of further namespaces.
@@ -144,12 +142,12 @@ impl KubeOrchestrator {
 
     /// Creates an orchestrator that reaches the API server through `clients`.
     pub fn new(clients: ApiClients, options: KubeOptions, registry: Arc<Registry>) -> Arc<Self> {
-        let label = options.namespace_label.clone();
         let namespaces = NamespaceSelection {
+            own: options.namespace.as_str().into(),
+            label: options.namespace_label.clone(),
             policy: options.namespace_policy.clone(),
-            ..NamespaceSelection::new(&options.namespace, &options.other_namespaces, label)
         };
-        let intake = FactIntake::new(&options.namespace, &namespaces, options.memory_limit);
+        let intake = FactIntake::new(&namespaces, options.memory_limit);
         let mut index = Index::new(options.templates.clone(), options.initial_environment());
         index.defers_parsing = true;
         index.set_served(BTreeSet::new(), Listing::Nothing);
@@ -157,7 +155,7 @@ impl KubeOrchestrator {
 
         Arc::new(Self {
             clients,
-            jobs: KubeJobs::new(&namespaces.scopes()),
+            jobs: KubeJobs::new(),
             namespaces,
             options,
             registry,
@@ -313,8 +311,8 @@ impl KubeOrchestrator {
         namespace: &str,
         error: &RequestError,
     ) -> Option<String> {
-        // The namespaces that the options name have a Role with these permissions.
-        if is_missing_permission(error) && !self.namespaces.names.contains(namespace) {
+        // The gateway's own namespace has a Role with these permissions.
+        if is_missing_permission(error) && !self.namespaces.is_own(namespace) {
             return Some(consent.remedy(namespace, &self.options.namespace));
         }
 

@@ -12,8 +12,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::stream::{self, BoxStream, FuturesUnordered, StreamExt};
-use slimfaas_kube_objects::namespaces::WatchScope;
+use futures::stream::{BoxStream, FuturesUnordered, StreamExt};
 use slimfaas_kube_objects::watches::{self, WatchNotice};
 use slimfaas_kube_objects::wishes::STATUS;
 use slimfaas_orchestrator::WishHandler;
@@ -30,13 +29,13 @@ const DEBOUNCE: Duration = Duration::from_secs(1);
 
 enum StatusChange {
     Stored(StoredStatus),
-    Notice(WatchScope, WatchNotice),
+    Notice(WatchNotice),
 }
 
 #[derive(Default)]
 struct StatusReconciler {
-    /// The scopes whose statuses are known. RBAC may deny the others.
-    listed: BTreeSet<WatchScope>,
+    /// The stored statuses are known. RBAC may deny their list.
+    is_listed: bool,
     stored: BTreeMap<Arc<str>, StoredStatus>,
     /// The namespaces whose status may be outdated. A follower keeps them for its election.
     changed: BTreeSet<Arc<str>>,
@@ -54,8 +53,7 @@ pub(crate) async fn run(kube: &KubeOrchestrator, handler: &dyn WishHandler) -> I
         handler,
         permits: WritePermits::new(),
     };
-    let scopes = kube.namespaces.scopes().into_iter();
-    let mut changes = stream::select_all(scopes.map(|scope| watch(kube, scope)));
+    let mut changes = watch(kube);
     let mut reconciler = StatusReconciler::default();
     let mut running = FuturesUnordered::new();
     let mut timer = tokio::time::interval(DEBOUNCE);
@@ -76,13 +74,13 @@ pub(crate) async fn run(kube: &KubeOrchestrator, handler: &dyn WishHandler) -> I
     }
 }
 
-fn watch(kube: &KubeOrchestrator, scope: WatchScope) -> BoxStream<'static, StatusChange> {
+fn watch(kube: &KubeOrchestrator) -> BoxStream<'static, StatusChange> {
     let gateway = kube.options.namespace.clone();
     watches::follow(
-        watches::api(&kube.clients.background, &scope),
+        watches::api(&kube.clients.background, &kube.namespaces.scope()),
         watches::config().fields(&format!("metadata.name={STATUS}")),
         move |object| StoredStatus::of(object, &gateway).map(StatusChange::Stored),
-        move |notice| StatusChange::Notice(scope.clone(), notice),
+        StatusChange::Notice,
     )
 }
 
@@ -93,14 +91,12 @@ impl StatusReconciler {
                 self.changed.insert(Arc::clone(&status.namespace));
                 self.stored.insert(Arc::clone(&status.namespace), status);
             }
-            StatusChange::Notice(_, WatchNotice::Gone(uid)) => {
+            StatusChange::Notice(WatchNotice::Gone(uid)) => {
                 let removed = self.stored.extract_if(.., |_, status| status.uid == uid);
                 self.changed.extend(removed.map(|(namespace, _)| namespace));
             }
-            StatusChange::Notice(scope, WatchNotice::Listed) => {
-                self.listed.insert(scope);
-            }
-            StatusChange::Notice(_, WatchNotice::Failed(error)) => {
+            StatusChange::Notice(WatchNotice::Listed) => self.is_listed = true,
+            StatusChange::Notice(WatchNotice::Failed(error)) => {
                 kube.report_watch_failure("configmaps", &error);
             }
         }
@@ -139,12 +135,7 @@ impl StatusReconciler {
     fn due_turns(&mut self) -> Vec<NamespaceTurn> {
         let mut due = Vec::new();
         for namespace in std::mem::take(&mut self.changed) {
-            let is_listed = self.listed.contains(&WatchScope::Cluster)
-                || self
-                    .listed
-                    .contains(&WatchScope::Namespace(Arc::clone(&namespace)));
-
-            if is_listed && self.running.insert(Arc::clone(&namespace)) {
+            if self.is_listed && self.running.insert(Arc::clone(&namespace)) {
                 let former = self.idle.remove(&namespace);
                 let mut turn = former.unwrap_or_else(|| NamespaceTurn::new(&namespace));
                 turn.stored = self.stored.get(&namespace).cloned();

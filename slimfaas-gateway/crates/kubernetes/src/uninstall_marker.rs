@@ -5,7 +5,7 @@ use kube::Client;
 use kube::api::ListParams;
 use slimfaas_kube_objects::api::Api;
 
-/// Name of the gateways' StatefulSet.
+/// Name of the gateways' StatefulSet, and of their Service.
 pub(crate) const GATEWAYS: &str = "slimfaas";
 
 /// Reads the gateways by a list, which needs no permission beyond those of their watch.

@@ -16,7 +16,6 @@ use kube::runtime::watcher;
 use slimfaas_config::annotations::caller_name;
 use slimfaas_kube_objects::api::Api;
 use slimfaas_kube_objects::client::{FORBIDDEN, RequestError};
-use slimfaas_kube_objects::namespaces::WatchScope;
 use slimfaas_kube_objects::object::Uid;
 use slimfaas_kube_objects::watches::WatchNotice;
 use slimfaas_kube_objects::watches::backoff::is_unknown_kind;
@@ -50,12 +49,10 @@ use crate::state::{KubeOptions, KubeOrchestrator};
 use crate::turns::{TIME_SLICE, TurnQueue, with_cpu_time};
 use crate::{services, sleep};
 
-type ScopedChange = (WatchScope, TenantChange<Change>);
-
 /// State of the running worker.
 struct KubeWorker {
     kube: Arc<KubeOrchestrator>,
-    /// A namespace is served once its lists are complete: until then a function would be shown
+    /// Nothing is served before the lists are complete: until then a function would be shown
     /// without its pods.
     lists: FirstLists<WatchedKind>,
     /// The selected Namespaces that have been read, with the problems that were logged for each.
@@ -199,11 +196,7 @@ impl KubeOrchestrator {
     /// Keeps the Events in the index current until `end`. Functions are served even without
     /// permission to list them.
     async fn watch_start_events(self: Arc<Self>, mut end: drain::Watch) {
-        let scopes = self.namespaces.scopes();
-        let watches = scopes
-            .iter()
-            .map(|scope| changes::start_events(&self, scope));
-        let mut changes = stream::select_all(watches);
+        let mut changes = changes::start_events(&self);
 
         loop {
             tokio::select! {
@@ -247,8 +240,7 @@ impl KubeWorker {
         readiness_blocker: ReadinessBlocker,
         end: drain::Watch,
     ) -> Self {
-        let kinds = kinds_to_watch(&kube.options);
-        let lists = FirstLists::new(&kube.namespaces.scopes(), &kinds, clock::now());
+        let lists = FirstLists::new(kinds_to_watch(&kube.options));
 
         Self {
             resizer: Resizer::new(Arc::clone(&kube)),
@@ -271,43 +263,28 @@ impl KubeWorker {
         }
     }
 
-    /// Starts the awaited watches, and returns their changes with their scopes.
-    fn watch(&self) -> impl Stream<Item = ScopedChange> + Unpin + use<> {
-        let kube = &self.kube;
-
-        let mut watches = stream::SelectAll::new();
-        for scope in kube.namespaces.scopes() {
-            for kind in kinds_to_watch(&kube.options) {
-                let changes = kind.watch(kube, &scope);
-                let scope = scope.clone();
-                watches.push(changes.map(move |change| (scope.clone(), change)));
-            }
-        }
-        watches
+    /// Starts the awaited watches, and returns their changes.
+    fn watch(&self) -> impl Stream<Item = TenantChange<Change>> + Unpin + use<> {
+        let kinds = kinds_to_watch(&self.kube.options).into_iter();
+        stream::select_all(kinds.map(|kind| kind.watch(&self.kube)))
     }
 
     fn is_publishing(&self) -> bool {
         self.blocker.is_none()
     }
 
-    /// Returns the time from which the first functions may be published.
-    fn start_time(&self) -> Option<Instant> {
-        self.lists
-            .start_time(&self.kube.options.namespace.as_str().into())
-    }
-
     /// Returns the time at which there is something to publish, even without a change.
     fn next_deadline(&self) -> Option<Instant> {
-        if self.is_publishing() {
-            let of_pods = self.kube.index().pods.next_deadline();
-            let of_rules = self.kube.index().services.next_rule_update();
-            [of_pods, self.turns.next_round(), self.next_retry, of_rules]
-                .into_iter()
-                .flatten()
-                .min()
-        } else {
-            self.start_time()
+        if !self.is_publishing() {
+            return None;
         }
+
+        let of_pods = self.kube.index().pods.next_deadline();
+        let of_rules = self.kube.index().services.next_rule_update();
+        [of_pods, self.turns.next_round(), self.next_retry, of_rules]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Starts the tasks that do not depend on the initial lists.
@@ -328,17 +305,16 @@ impl KubeWorker {
     /// one view of the registry. Returns whether this has used up a time slice.
     fn apply(
         &mut self,
-        first: ScopedChange,
-        further: &mut (impl Stream<Item = ScopedChange> + Unpin),
+        first: TenantChange<Change>,
+        further: &mut (impl Stream<Item = TenantChange<Change>> + Unpin),
     ) -> bool {
         let slice_end = clock::now() + TIME_SLICE;
         self.advance_time();
 
         let mut next = Some(first);
-        while let Some((scope, admitted)) = next {
+        while let Some(admitted) = next {
             let namespace = admitted.namespace.as_ref();
-            let ((), cpu_time) =
-                with_cpu_time(|| self.apply_in(&scope, namespace, admitted.change));
+            let ((), cpu_time) = with_cpu_time(|| self.apply_in(namespace, admitted.change));
             if admitted.is_churn
                 && let Some(namespace) = namespace
             {
@@ -354,10 +330,10 @@ impl KubeWorker {
     }
 
     /// Applies a change of a `namespace`, and tells the ledger if that has other records now.
-    fn apply_in(&mut self, scope: &WatchScope, namespace: Option<&Arc<str>>, change: Change) {
+    fn apply_in(&mut self, namespace: Option<&Arc<str>>, change: Change) {
         let changes_records = concerns_records(&change);
         self.unpublished.pods_changed |= concerns_pod(&change);
-        self.apply_one(scope, change);
+        self.apply_one(change);
 
         if changes_records && let Some(namespace) = namespace {
             let index = self.kube.index();
@@ -379,8 +355,7 @@ impl KubeWorker {
         self.advance_time();
         self.follow_ledger();
 
-        let may_start = self.start_time().is_some_and(|time| time <= clock::now());
-        if !self.is_publishing() && !may_start {
+        if self.lists.is_waiting() {
             return;
         }
 
@@ -475,14 +450,14 @@ impl KubeWorker {
         }
     }
 
-    fn apply_one(&mut self, scope: &WatchScope, change: Change) {
+    fn apply_one(&mut self, change: Change) {
         let kube = &self.kube;
         let unpublished = &mut self.unpublished;
 
         let affected = match change {
             Change::Namespace(facts) => return self.apply_namespace(*facts),
-            Change::NamespaceUnreadable(name, error) => return self.namespace_failed(name, &error),
-            Change::Notice(kind, notice) => return self.apply_notice(scope, kind, notice),
+            Change::NamespaceUnreadable(error) => return self.own_namespace_failed(&error),
+            Change::Notice(kind, notice) => return self.apply_notice(kind, notice),
             Change::Workload(facts) => {
                 return unpublished.add(kube.index_mut().put_workload(*facts));
             }
@@ -533,17 +508,22 @@ impl KubeWorker {
             .index_mut()
             .set_namespace(&namespace, facts.annotations);
         self.unpublished.functions.extend(affected);
-        self.stop_awaiting(&WatchScope::Namespace(namespace), WatchedKind::Namespace);
+
+        // A Namespace that is polled has no list.
+        if !self.kube.namespaces.is_cluster_wide() {
+            self.stop_awaiting(WatchedKind::Namespace);
+        }
     }
 
-    fn namespace_failed(&mut self, namespace: Arc<str>, error: &RequestError) {
+    fn own_namespace_failed(&mut self, error: &RequestError) {
+        let namespace = &self.kube.namespaces.own;
         if !self.kube.permissions.report_if_request_denied(error) {
             tracing::warn!(%namespace, %error, "failed to read the Namespace; will retry");
         }
 
         if error.code() == Some(FORBIDDEN) {
-            self.kube.index_mut().namespaces.note_unreadable(&namespace);
-            self.stop_awaiting(&WatchScope::Namespace(namespace), WatchedKind::Namespace);
+            self.kube.index_mut().namespaces.note_unreadable(namespace);
+            self.stop_awaiting(WatchedKind::Namespace);
         }
     }
 
@@ -554,7 +534,7 @@ impl KubeWorker {
         };
 
         self.namespaces.remove(&name);
-        if !self.kube.namespaces.names.contains(&name) {
+        if !self.kube.namespaces.is_own(&name) {
             self.kube.intake.ledger().deselect(&name);
         }
         let affected = self.kube.index_mut().remove_namespace(&name);
@@ -562,11 +542,11 @@ impl KubeWorker {
         self.unpublished.namespaces_changed = true;
     }
 
-    fn apply_notice(&mut self, scope: &WatchScope, kind: WatchedKind, notice: WatchNotice) {
+    fn apply_notice(&mut self, kind: WatchedKind, notice: WatchNotice) {
         match notice {
             WatchNotice::Gone(uid) => self.remove(kind, &uid),
-            WatchNotice::Listed => self.list_completed(scope, kind),
-            WatchNotice::Failed(error) => self.watch_failed(scope, kind, &error),
+            WatchNotice::Listed => self.list_completed(kind),
+            WatchNotice::Failed(error) => self.watch_failed(kind, &error),
         }
     }
 
@@ -595,88 +575,75 @@ impl KubeWorker {
         }
     }
 
-    fn list_completed(&mut self, scope: &WatchScope, kind: WatchedKind) {
-        self.stop_awaiting(scope, kind);
-        if kind == WatchedKind::Namespace {
-            self.kube.intake.start_watches();
-        }
-        let WatchScope::Namespace(namespace) = scope else {
-            return;
-        };
+    fn list_completed(&mut self, kind: WatchedKind) {
+        self.stop_awaiting(kind);
 
-        if kind == WatchedKind::Services {
-            self.kube.switches.services_listed(namespace);
-        }
-        if kind == WatchedKind::Policies {
-            self.kube.index_mut().policies.note_listed(namespace);
+        let kube = &self.kube;
+        match kind {
+            WatchedKind::Namespace => kube.intake.start_watches(),
+            WatchedKind::Services => kube.switches.set_services_denied(false),
+            WatchedKind::Policies => kube.index_mut().policies.note_listed(&kube.namespaces.own),
+            _ => {}
         }
     }
 
-    fn watch_failed(&mut self, scope: &WatchScope, kind: WatchedKind, error: &watcher::Error) {
+    fn watch_failed(&mut self, kind: WatchedKind, error: &watcher::Error) {
         // Most clusters have no Istio, and only some operators, which deserves no warning.
         if kind.is_optional() && is_unknown_kind(error) {
-            return self.stop_awaiting(scope, kind);
+            return self.stop_awaiting(kind);
         }
         let is_denied = self.kube.report_watch_failure(kind.plural(), error);
 
         if let WatchedKind::Workloads(WorkloadKind::Custom(_)) = kind {
-            return self.custom_kind_failed(scope, kind, error);
+            return self.custom_kind_failed(kind, error);
         }
         if kind.tolerates(error) {
-            return self.stop_awaiting(scope, kind);
+            return self.stop_awaiting(kind);
         }
 
         if let WatchedKind::Pods | WatchedKind::Workloads(_) = kind {
             self.kube.watch_failures.fetch_add(1, Ordering::Relaxed);
         }
         if is_denied {
-            self.watch_denied(scope, kind, error);
+            self.watch_denied(kind, error);
         }
     }
 
     /// Serves the other kinds without a custom one, whose conversion webhook may be down. Only a
     /// kind that is not installed is known to have no objects.
-    fn custom_kind_failed(
-        &mut self,
-        scope: &WatchScope,
-        kind: WatchedKind,
-        error: &watcher::Error,
-    ) {
+    fn custom_kind_failed(&mut self, kind: WatchedKind, error: &watcher::Error) {
         if is_unknown_kind(error) {
-            self.stop_awaiting(scope, kind);
-        } else if self.lists.skip(scope, kind, clock::now()) {
+            self.stop_awaiting(kind);
+        } else if self.lists.skip(kind) {
             self.unpublished.namespaces_changed = true;
         }
     }
 
-    fn watch_denied(&mut self, scope: &WatchScope, kind: WatchedKind, error: &watcher::Error) {
+    fn watch_denied(&mut self, kind: WatchedKind, error: &watcher::Error) {
         // A ClusterRole is not optional in any part.
-        let WatchScope::Namespace(namespace) = scope else {
+        if self.kube.namespaces.is_cluster_wide() {
             return;
-        };
+        }
 
         match kind {
             // A denied watch is followed by a list, so the last known policies stay until then.
             WatchedKind::Policies => {
                 if let watcher::Error::InitialListFailed(_) = error {
+                    let namespace = &self.kube.namespaces.own;
                     self.kube.index_mut().policies.note_unlisted(namespace);
-                    self.stop_awaiting(scope, kind);
+                    self.stop_awaiting(kind);
                 }
             }
             WatchedKind::Services => {
-                self.stop_awaiting(scope, kind);
-                self.kube.switches.services_denied(namespace);
+                self.stop_awaiting(kind);
+                self.kube.switches.set_services_denied(true);
             }
-            _ => {
-                if self.lists.deny(scope, kind) {
-                    self.unpublished.namespaces_changed = true;
-                }
-            }
+            _ => {}
         }
     }
 
-    fn stop_awaiting(&mut self, scope: &WatchScope, kind: WatchedKind) {
-        if self.lists.complete(scope, kind, clock::now()) {
+    fn stop_awaiting(&mut self, kind: WatchedKind) {
+        if self.lists.complete(kind) {
             self.unpublished.namespaces_changed = true;
         }
     }

@@ -47,8 +47,6 @@ pub struct NodeAgents {
 /// The parts of a node's last report that concern no single function.
 struct LastReport {
     at: Tick,
-    /// Time of the node's first report. A restart of its agent does not change it.
-    first_at: Tick,
     closings: Vec<u64>,
     handovers: Vec<u64>,
     agents: u32,
@@ -74,13 +72,8 @@ impl NodeAgents {
             return;
         }
 
-        let first_at = nodes
-            .get(&report.node)
-            .filter(|last| last.at.until(at) < NODE_TTL)
-            .map_or(at, |last| last.first_at);
         let last = LastReport {
             at,
-            first_at,
             closings: report.closings.clone(),
             handovers: report.handovers.clone(),
             agents: report.agents,
@@ -105,21 +98,6 @@ impl NodeAgents {
     pub fn is_reporting(&self, node: &str, now: Tick) -> bool {
         let nodes = self.nodes.lock();
         nodes.get(node).is_some_and(|last| last.is_recent(now))
-    }
-
-    /// Returns whether a node has joined both later than `node` and after `since`, and has stayed.
-    pub fn has_newer_node(&self, node: &str, since: Tick, now: Tick) -> bool {
-        let nodes = self.nodes.lock();
-        let Some(own) = nodes.get(node) else {
-            return false;
-        };
-
-        // The first reports of existing nodes do not arrive at the same time.
-        let all_known_at = since.max(own.first_at) + AGENT_TIMEOUT;
-        nodes.values().any(|last| {
-            let has_stayed = last.first_at.until(last.at) >= AGENT_TIMEOUT;
-            last.first_at > all_known_at && has_stayed && last.is_recent(now)
-        })
     }
 
     /// Returns the time of the latest report of `node`, if it confirms a closing for this many

@@ -19,10 +19,6 @@ pub enum ListState {
     /// The list of a custom kind has failed, or the namespace has only just opted in. No request
     /// waits for the rest.
     Partial,
-    /// The list is in progress, or is retried after a failure.
-    Pending,
-    /// RBAC has denied the list, as it does in a deleted namespace. It is retried too.
-    Denied,
     /// The namespace exceeds its budget. It has no functions, and nothing in it sleeps.
     NotEvaluable(Excess),
 }
@@ -85,24 +81,13 @@ impl Listing {
     pub fn excess(&self, namespace: &str) -> Option<Excess> {
         match self.state(namespace)? {
             ListState::NotEvaluable(excess) => Some(excess),
-            ListState::Partial | ListState::Pending | ListState::Denied => None,
+            ListState::Partial => None,
         }
     }
 
     /// Returns whether a namespace is covered or not evaluable, so that no list will add functions.
     pub fn is_settled(&self, namespace: &str) -> bool {
         self.covers(namespace) || self.excess(namespace).is_some()
-    }
-
-    /// Returns whether further objects are expected soon, in any namespace. A denied namespace does
-    /// not count, so that a deleted one has no lasting effect on others.
-    pub fn is_in_progress(&self) -> bool {
-        match self {
-            Self::Nothing => true,
-            Self::AllExcept(unlisted) => {
-                unlisted.values().any(|state| *state == ListState::Pending)
-            }
-        }
     }
 
     /// Returns the namespaces that are left out, while others are listed.
@@ -139,23 +124,13 @@ mod tests {
     }
 
     #[test]
-    fn a_denied_namespace_is_unknown_but_not_awaited() {
-        let listing = without("pr-2", ListState::Denied);
-
-        assert!(listing.covers("pr-1"));
-        assert!(!listing.covers("pr-2"));
-        assert!(!listing.is_in_progress());
-        assert!(without("pr-2", ListState::Pending).is_in_progress());
-    }
-
-    #[test]
     fn an_intersection_lacks_the_namespaces_of_both() {
-        let denied = without("pr-1", ListState::Denied);
-        let both = denied.intersection(&without("pr-2", ListState::Pending));
+        let partial = without("pr-1", ListState::Partial);
+        let both = partial.intersection(&without("pr-2", ListState::NotEvaluable(Excess::Churn)));
 
         assert!(!both.covers("pr-1"));
         assert!(!both.covers("pr-2"));
         assert!(both.covers("pr-3"));
-        assert_eq!(denied.intersection(&Listing::Nothing), Listing::Nothing);
+        assert_eq!(partial.intersection(&Listing::Nothing), Listing::Nothing);
     }
 }

@@ -40,7 +40,7 @@ pub async fn connect(config: &mut Config) -> Result<FunctionSource, KubernetesEr
         admin_token: kubernetes_admin_token(&orchestrator, config),
         grace_period: pod.and_then(|pod| pod.grace_period),
         is_endpoint: orchestrator.is_endpoint(),
-        worker: kubernetes_worker(Arc::clone(&orchestrator), config, pod),
+        worker: kubernetes_worker(Arc::clone(&orchestrator)),
         orchestrator,
     })
 }
@@ -52,7 +52,7 @@ fn reserve_object_memory(config: &mut Config) -> Option<u64> {
         .limits
         .memory_bytes
         .or(ProcessResources::of_process().memory)?;
-    if config.namespace_label.is_none() && config.other_namespaces.is_empty() {
+    if config.namespace_label.is_none() {
         return Some(limit);
     }
 
@@ -64,7 +64,6 @@ fn reserve_object_memory(config: &mut Config) -> Option<u64> {
 fn kube_options(config: &Config, memory_limit: Option<u64>) -> Result<KubeOptions, UrlError> {
     Ok(KubeOptions {
         namespace: config.namespace.clone(),
-        other_namespaces: config.other_namespaces.clone(),
         namespace_label: config.namespace_label.clone(),
         namespace_policy: config.namespace_policy.clone(),
         workload_kinds: config.workload_kinds.clone(),
@@ -126,26 +125,11 @@ fn kubernetes_admin_token(
     Some(orchestrator.share_secret(GatewaySecret::AdminToken, key::generate, str::parse))
 }
 
-fn kubernetes_worker(
-    orchestrator: Arc<KubeOrchestrator>,
-    config: &Config,
-    pod: Option<OwnPod>,
-) -> OrchestratorWorker {
-    let may_move = config.namespace_label.is_some()
-        && config.store_directory.is_none()
-        && pod.is_some_and(|pod| !pod.is_pinned);
-
+fn kubernetes_worker(orchestrator: Arc<KubeOrchestrator>) -> OrchestratorWorker {
     Box::new(move |readiness, end| {
         // Readiness is blocked before the future is first polled, so that it never passes early.
         let blocker = readiness.block("the first list of functions and pods from the API server");
-        let worker = Arc::clone(&orchestrator).run(blocker, end.clone());
-        Box::pin(async move {
-            if may_move {
-                tokio::join!(worker, orchestrator.spread_gateways(end));
-            } else {
-                worker.await;
-            }
-        })
+        orchestrator.run(blocker, end)
     })
 }
 
@@ -168,7 +152,6 @@ mod tests {
     fn the_objects_of_tenants_take_their_memory_from_the_other_budgets() {
         for (option, other_mib) in [
             (None, 512),
-            (Some(("SlimFaas__Namespaces", "shop")), 256),
             (Some(("SlimFaas__NamespaceLabel", "team=shop")), 256),
         ] {
             let options = [("SlimFaas__Limits__MemoryBytes", "512MiB")]

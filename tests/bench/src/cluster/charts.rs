@@ -4,7 +4,6 @@
 use std::process::Command;
 
 use anyhow::{Context, Result};
-use clap::ValueEnum;
 use serde_json::{Value, json};
 use xtask::cargo::repository;
 use xtask::packages::output;
@@ -26,16 +25,7 @@ const NAMESPACE_LABEL: &str = "example.com/served";
 
 const ROLE_KINDS: &[&str] = &["Role", "RoleBinding", "ClusterRole", "ClusterRoleBinding"];
 
-/// How a gateway gets its namespaces.
-#[derive(Clone, Copy, ValueEnum)]
-pub(super) enum Membership {
-    /// The chart's value `namespaceLabel`
-    Label,
-    /// The chart's value `namespaces`
-    List,
-}
-
-/// Returns a Namespace that the gateway serves with [`Membership::Label`].
+/// Returns a Namespace that the gateway serves.
 pub(super) fn served_namespace(name: &str) -> StoredObject {
     objects::namespace(name, &json!({ NAMESPACE_LABEL: "true" }))
 }
@@ -44,15 +34,8 @@ pub(super) fn served_namespace(name: &str) -> StoredObject {
 pub(super) struct ChartRelease(Vec<Value>);
 
 impl ChartRelease {
-    pub(super) fn gateway(membership: Membership, namespaces: &[String]) -> Result<Self> {
-        let served = match membership {
-            Membership::Label => {
-                format!("agent.enabled=false,namespaceLabel={NAMESPACE_LABEL}=true")
-            }
-            Membership::List => {
-                format!("clusterWide=false,namespaces={{{}}}", namespaces.join(","))
-            }
-        };
+    pub(super) fn gateway() -> Result<Self> {
+        let served = format!("agent.enabled=false,namespaceLabel={NAMESPACE_LABEL}=true");
         let features = "services.enabled=true,replicas=1,persistence.enabled=true";
         Self::render(GATEWAY, GATEWAY, &[features, &served])
     }
@@ -122,12 +105,8 @@ impl ChartRelease {
 }
 
 /// Creates or updates the objects of a gateway with one ready pod.
-pub(super) fn install_gateway(
-    plane: &mut ControlPlane,
-    membership: Membership,
-    namespaces: &[String],
-) -> Result<()> {
-    let release = ChartRelease::gateway(membership, namespaces)?;
+pub(super) fn install_gateway(plane: &mut ControlPlane) -> Result<()> {
+    let release = ChartRelease::gateway()?;
 
     let mut objects = release.objects();
     objects.push(objects::namespace(GATEWAY, &json!({})));
@@ -137,13 +116,6 @@ pub(super) fn install_gateway(
         &GATEWAY_PLACEMENT,
     ));
     plane.store(&objects)
-}
-
-/// Adds the permissions that the gateway needs with [`Membership::List`].
-pub(super) fn grant_namespaces(plane: &mut ControlPlane, namespaces: &[String]) -> Result<()> {
-    let release = ChartRelease::gateway(Membership::List, namespaces)?;
-    let roles = release.of_kinds(ROLE_KINDS).cloned().map(StoredObject::of);
-    plane.store(&roles.collect::<Vec<_>>())
 }
 
 /// Returns the ServiceAccount of a further installation that serves only its own namespace, and its
@@ -166,7 +138,6 @@ pub(super) fn team_installation(namespace: &str, name: &str) -> [StoredObject; 3
         "metadata": {
             "name": name, "namespace": namespace,
             "labels": { "slimfaas.io/gateway": "true" },
-            "annotations": { "slimfaas.io/namespaces": "" },
         },
     });
     [role, binding, account].map(StoredObject::of)

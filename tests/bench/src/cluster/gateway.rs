@@ -9,7 +9,7 @@ use slimfaas_test_cluster::layout::API_ADDRESS;
 use xtask::packages::output;
 
 use super::audit::{AuditReader, AuditedRequest};
-use super::charts::{ChartRelease, GATEWAY, GATEWAY_PLACEMENT, GATEWAY_POD, Membership};
+use super::charts::{ChartRelease, GATEWAY, GATEWAY_PLACEMENT, GATEWAY_POD};
 use super::pacing::step;
 use super::plane::{AccountAccess, ControlPlane, START_TIMEOUT};
 use crate::measure::ProcessMemory;
@@ -42,7 +42,6 @@ impl ClusterGateway {
     pub(super) fn start(
         plane: &ControlPlane,
         binary: &Path,
-        membership: Membership,
         namespaces: &[String],
     ) -> Result<Self> {
         step(&format!(
@@ -50,7 +49,7 @@ impl ClusterGateway {
             namespaces.len()
         ));
         let access = plane.access_of(GATEWAY, GATEWAY)?;
-        let release = ChartRelease::gateway(membership, namespaces)?;
+        let release = ChartRelease::gateway()?;
 
         // The budgets follow from the chart's memory limit, which is not enforced here.
         let mut command = BenchProcess::command(binary);

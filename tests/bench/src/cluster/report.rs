@@ -68,8 +68,6 @@ pub(super) struct SizeFigures {
 pub(super) struct ClusterReport {
     /// In ascending order.
     pub(super) sizes: Vec<SizeFigures>,
-    /// The gateway with a list of its namespaces, at the largest size.
-    pub(super) listed: Option<GatewayFigures>,
     pub(super) idle: Vec<IdleFigures>,
     pub(super) wakes: Option<WakeFigures>,
 }
@@ -99,7 +97,7 @@ impl ClusterReport {
     pub(super) fn to_markdown(&self) -> String {
         let mut paragraphs = Vec::new();
         let is_measured = |size: &SizeFigures| size.gateway.is_some() || size.agent.is_some();
-        if self.sizes.iter().any(is_measured) || self.listed.is_some() {
+        if self.sizes.iter().any(is_measured) {
             paragraphs.push(self.size_table());
         }
         paragraphs.extend(self.idle.iter().map(describe_idle));
@@ -124,11 +122,6 @@ impl ClusterReport {
             ));
             gateways.push(size.gateway.as_ref());
             agents.push(size.agent.as_ref());
-        }
-        if let Some(listed) = &self.listed {
-            head.push("the same, with a list of namespaces".to_owned());
-            gateways.push(Some(listed));
-            agents.push(None);
         }
 
         let mut rows = fill_rows(GATEWAY_ROWS, &gateways);

@@ -17,7 +17,7 @@ use slimfaas_test_cluster::layout::API_ADDRESS;
 use xtask::packages::output;
 use xtask::terminal::failure;
 
-use super::charts::{self, Membership};
+use super::charts;
 use super::etcd::{self, EtcdWatch};
 use super::gateway::{ClusterGateway, GATEWAY_PORT, PROBED_FUNCTION};
 use super::objects::{PodPlacement, WorkloadShape, text};
@@ -54,7 +54,7 @@ pub(super) struct WakeFigures {
     pub(super) plain_client: Duration,
 }
 
-pub(super) fn measure(binary: &Path, membership: Membership, count: u16) -> Result<WakeFigures> {
+pub(super) fn measure(binary: &Path, count: u16) -> Result<WakeFigures> {
     let mut plane = ControlPlane::start()?;
     let namespaces = [NAMESPACE.to_owned()];
     let numbers: Vec<u16> = (1..=count).collect();
@@ -67,9 +67,9 @@ pub(super) fn measure(binary: &Path, membership: Membership, count: u16) -> Resu
         }
     });
     create_deployments(&mut plane, count)?;
-    charts::install_gateway(&mut plane, membership, &namespaces)?;
+    charts::install_gateway(&mut plane)?;
 
-    let mut gateway = ClusterGateway::start(&plane, binary, membership, &namespaces)?;
+    let mut gateway = ClusterGateway::start(&plane, binary, &namespaces)?;
     let warm_up_failures = call_at_once(&[0]);
     ensure!(
         warm_up_failures.is_empty(),

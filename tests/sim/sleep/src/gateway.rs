@@ -185,7 +185,6 @@ pub(crate) fn config(has_operators: bool) -> Config {
 fn options(config: &Config, ordinal: usize) -> KubeOptions {
     KubeOptions {
         namespace: config.namespace.clone(),
-        other_namespaces: Vec::new(),
         namespace_label: config.namespace_label.clone(),
         namespace_policy: config.namespace_policy.clone(),
         workload_kinds: config.workload_kinds.clone(),

@@ -8,9 +8,7 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{Namespace, Secret, Service, ServiceAccount};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::ResourceExt;
-use slimfaas_kube_objects::installation::{
-    AGENT_NAME, DeclarationTooLong, DeclaredNamespaces, Installation,
-};
+use slimfaas_kube_objects::installation::{AGENT_NAME, Installation, declared_label};
 use slimfaas_kube_objects::namespaces::effective_labels;
 use slimfaas_kube_objects::services::slice::ServiceSlice;
 
@@ -166,26 +164,16 @@ pub(crate) struct InstallationAccount {
     pub(crate) uid: Arc<str>,
     /// The resource version, which changes with each update.
     pub(crate) version: String,
-    /// The namespaces that the installation serves besides its own. `None` if the ServiceAccount
-    /// does not say: then it may serve any.
-    pub(crate) declared: Option<DeclaredNamespaces>,
-    /// The limit because of which the declaration is ignored.
-    pub(crate) exceeded: Option<AgentLimit>,
+    /// The `KEY=VALUE` by which namespaces join; `None` if the installation serves only its own.
+    pub(crate) namespace_label: Option<String>,
 }
 
 impl InstallationAccount {
     pub(super) fn of(object: &ServiceAccount) -> Option<Self> {
-        // Truncating an oversized declaration would leave the pods of a namespace unguarded.
-        let (declared, exceeded) = match DeclaredNamespaces::of(object.annotations()) {
-            Ok(declared) => (declared, None),
-            Err(DeclarationTooLong) => (None, Some(AgentLimit::Declaration)),
-        };
-
         Some(Self {
             uid: object.uid()?.into(),
             version: object.resource_version().unwrap_or_default(),
-            declared,
-            exceeded,
+            namespace_label: declared_label(object.annotations()).map(str::to_owned),
         })
     }
 }

@@ -1,9 +1,9 @@
 //! Tracks which installation has authority over which namespace, and schedules the
 //! SubjectAccessReviews that decide it. Pure.
 //!
-//! Authority needs both a declaration of the namespace, on the installation's ServiceAccount, and a
-//! positive review. Guards are withdrawn more slowly than authority, so that an error, or a briefly
-//! missing RoleBinding or label, opens no pod.
+//! An installation declares its own namespace, and those with the label that its ServiceAccount
+//! names. Authority needs both a declaration and a positive review. Guards are withdrawn more slowly
+//! than authority, so that an error, or a briefly missing RoleBinding or label, opens no pod.
 //!
 //! A result stays valid until the ServiceAccount or RBAC changes. Only an agent that cannot watch
 //! RBAC repeats all its reviews.
@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use slimfaas_kube_objects::installation::{DeclaredNamespaces, Installation};
+use slimfaas_kube_objects::installation::Installation;
 use slimfaas_platform::clock::Instant;
 
 use crate::api_server::objects::{
@@ -23,7 +23,7 @@ use crate::limits::{AgentLimit, ExceededLimits};
 /// Maximum installations per namespace: any tenant can label ServiceAccounts, and each one causes
 /// reviews.
 const INSTALLATIONS_PER_NAMESPACE: usize = 4;
-/// Number of declared namespaces beyond which installations are only reviewed in their own
+/// Number of declared namespaces beyond which installations only count in their own
 /// namespaces, and in those with functions on this node.
 const DECLARATIONS_MAX: usize = 16_384;
 /// First delay before a review that was not positive is repeated, since a RoleBinding may be
@@ -225,8 +225,6 @@ enum Priority {
 /// The order within [`RoutineQueue::Denied`].
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct DenialRank {
-    /// Most reviews of an installation that declares nothing are denied for good.
-    is_undeclared: bool,
     /// No pod of this node depends on the review.
     is_remote: bool,
 }
@@ -249,8 +247,7 @@ type Reviews = BTreeMap<ReviewRequest, CachedReview>;
 
 #[derive(Default)]
 struct TrackedNamespace {
-    /// For each installation that declares the namespace, the review that decides, and for a while
-    /// the one that it replaces.
+    /// For each installation that declares the namespace, the review that decides.
     declarations: BTreeSet<ReviewRequest>,
     /// Time since which the namespace has had no function pod.
     idle_since: Option<Instant>,
@@ -334,16 +331,9 @@ impl AuthorityCache {
         }
 
         // The permissions of an installation usually change together with its ServiceAccount.
-        let former = self.installations.get(&installation);
-        if former != Some(&account) {
-            let uses_label = joins_by_label(&account);
-            let changes_scope = former.is_some_and(|former| joins_by_label(former) != uses_label);
+        if self.installations.get(&installation) != Some(&account) {
             for (request, review) in &mut self.reviews {
-                // A review of the former scope stays valid until its replacement is conclusive.
-                let is_cluster_wide = request.scope == ReviewScope::Cluster;
-                let is_replaced =
-                    changes_scope && request.is_foreign() && is_cluster_wide != uses_label;
-                if request.installation == installation && !is_replaced {
+                if request.installation == installation {
                     review.expire();
                 }
             }
@@ -523,15 +513,11 @@ impl AuthorityCache {
 
         for (name, namespace) in &mut namespaces {
             let mut declarations = BTreeSet::new();
-            for (installation, account) in self.installations_declaring(name, namespace) {
+            for installation in self.installations_declaring(name) {
                 let is_essential = namespace.is_local || installation.namespace == *name;
-                if !is_essential && limited.contains(installation) {
-                    continue;
+                if is_essential || !limited.contains(installation) {
+                    declarations.insert(deciding_review(installation, name));
                 }
-
-                let request = deciding_review(installation, account, name);
-                declarations.extend(self.replaced_review(&request, namespace).cloned());
-                declarations.insert(request);
             }
 
             // Only the deletion of an installation removes its guards at once.
@@ -555,18 +541,18 @@ impl AuthorityCache {
         exceeded
     }
 
-    /// Returns the installations whose namespaces do not fit [`DECLARATIONS_MAX`]: first those that
-    /// declare nothing, and then those with the most namespaces.
+    /// Returns the installations whose namespaces do not fit [`DECLARATIONS_MAX`]: those that
+    /// declare the most.
     fn limited_installations(&self) -> BTreeSet<Installation> {
         let mut counts = BTreeMap::<_, usize>::new();
-        for (name, namespace) in &self.namespaces {
-            for (installation, _) in self.installations_declaring(name, namespace) {
+        for name in self.namespaces.keys() {
+            for installation in self.installations_declaring(name) {
                 *counts.entry(installation).or_default() += 1;
             }
         }
 
         let mut counts = Vec::from_iter(counts);
-        counts.sort_by_key(|(installation, count)| (self.is_undeclared(installation), *count));
+        counts.sort_by_key(|(_, count)| *count);
 
         let mut limited = BTreeSet::new();
         let mut total = 0;
@@ -581,71 +567,20 @@ impl AuthorityCache {
 
     /// Returns whether an installation says that it serves a namespace. Any tenant can say that.
     pub(crate) fn is_declared(&self, name: &str) -> bool {
-        let accounts = self.installations.values();
-        let mut declarations = accounts.filter_map(|account| account.declared.as_ref());
-        declarations.any(|declared| self.is_among(name, declared))
-            || self.installed_in(name).next().is_some()
+        self.installations_declaring(name).next().is_some()
     }
 
-    fn is_among(&self, name: &str, declared: &DeclaredNamespaces) -> bool {
+    fn installations_declaring(&self, name: &str) -> impl Iterator<Item = &Installation> {
         let labels = self.labels.get(name);
-        let has_label = |label| labels.is_some_and(|found| found.labels.contains(label));
-        declared.names.contains(name) || declared.label.as_ref().is_some_and(has_label)
-    }
-
-    /// Returns the installations that declare a namespace.
-    fn installations_declaring(
-        &self,
-        name: &str,
-        namespace: &TrackedNamespace,
-    ) -> impl Iterator<Item = (&Installation, &InstallationAccount)> {
-        // An installation that declares nothing may serve any namespace. That of another
-        // installation is unlikely, so it is only reviewed where a guard would reject the gateway.
-        let may_be_undeclared = namespace.is_local || self.installed_in(name).next().is_none();
+        let has_label = move |label| labels.is_some_and(|found| found.labels.contains(label));
 
         self.installations
             .iter()
             .filter(move |(installation, account)| {
-                let is_declared = match &account.declared {
-                    Some(declared) => self.is_among(name, declared),
-                    None => may_be_undeclared,
-                };
-                is_declared || *installation.namespace == *name
+                *installation.namespace == *name
+                    || account.namespace_label.as_ref().is_some_and(has_label)
             })
-    }
-
-    /// Returns the allowed review of another scope that `request` replaces, until `request` is
-    /// conclusive. So gateways keep their authority when their label is added or removed.
-    fn replaced_review<'a>(
-        &self,
-        request: &ReviewRequest,
-        namespace: &'a TrackedNamespace,
-    ) -> Option<&'a ReviewRequest> {
-        if self
-            .reviews
-            .get(request)
-            .is_some_and(CachedReview::is_conclusive)
-        {
-            return None;
-        }
-
-        let first = ReviewRequest::new(&request.installation, ReviewScope::Cluster);
-        namespace
-            .declarations
-            .range(first..)
-            .take_while(|declaration| declaration.installation == request.installation)
-            .find(|declaration| {
-                *declaration != request
-                    && self
-                        .reviews
-                        .get(declaration)
-                        .is_some_and(CachedReview::is_allowed)
-            })
-    }
-
-    fn is_undeclared(&self, installation: &Installation) -> bool {
-        let account = self.installations.get(installation);
-        account.is_some_and(|account| account.declared.is_none())
+            .map(|(installation, _)| installation)
     }
 
     /// Keeps exactly the reviews of the declarations, and those for namespaces that may join by a
@@ -658,7 +593,7 @@ impl AuthorityCache {
         let cluster_wide = self
             .installations
             .iter()
-            .filter(|(_, account)| joins_by_label(account))
+            .filter(|(_, account)| account.namespace_label.is_some())
             .map(|(installation, _)| ReviewRequest::new(installation, ReviewScope::Cluster));
         let requests: BTreeSet<_> = declared.chain(cluster_wide).collect();
 
@@ -695,8 +630,6 @@ impl AuthorityCache {
                     let rank = match queue {
                         RoutineQueue::Allowed => DenialRank::default(),
                         RoutineQueue::Denied => DenialRank {
-                            is_undeclared: request.is_foreign()
-                                && self.is_undeclared(&request.installation),
                             is_remote: !local.contains(request),
                         },
                     };
@@ -888,24 +821,15 @@ impl AuthorityCache {
     }
 }
 
-/// Returns the review that decides an installation's declaration of a namespace. If namespaces join
-/// by a label, it needs a ClusterRoleBinding, so one review serves for all but its own namespace.
-fn deciding_review(
-    installation: &Installation,
-    account: &InstallationAccount,
-    name: &Arc<str>,
-) -> ReviewRequest {
-    let scope = if joins_by_label(account) && installation.namespace != *name {
-        ReviewScope::Cluster
-    } else {
+/// Returns the review that decides an installation's declaration of a namespace. Namespaces that
+/// join by a label need a ClusterRoleBinding, so one review serves for all of them.
+fn deciding_review(installation: &Installation, name: &Arc<str>) -> ReviewRequest {
+    let scope = if installation.namespace == *name {
         ReviewScope::Namespace(Arc::clone(name))
+    } else {
+        ReviewScope::Cluster
     };
     ReviewRequest::new(installation, scope)
-}
-
-fn joins_by_label(account: &InstallationAccount) -> bool {
-    let declared = account.declared.as_ref();
-    declared.is_some_and(|declared| declared.label.is_some())
 }
 
 #[cfg(test)]

@@ -3,14 +3,16 @@
 use proptest::prelude::*;
 use serde_json::{Value, json};
 use slimfaas_kube_objects::fixtures::decoded;
-use slimfaas_kube_objects::installation::{AGENT_NAME, DeclaredNamespaces};
+use slimfaas_kube_objects::installation::AGENT_NAME;
 use slimfaas_kube_objects::services::slice::ServiceSlice;
 use slimfaas_model::plan::RoutePath;
 use slimfaas_model::scaling::group::GroupId;
 use slimfaas_platform::clock;
 
 use super::*;
-use crate::api_server::objects::{AgentSecret, AgentWatch, InstallationAccount, NodeChange};
+use crate::api_server::objects::{
+    AgentSecret, AgentWatch, InstallationAccount, NamespaceLabels, NodeChange,
+};
 use crate::desired::MapChange;
 use crate::observed::authority::ReviewResult;
 use crate::observed::{PODS_MAX, PolicyImpact};
@@ -42,10 +44,27 @@ fn installation() -> NodeChange {
     let account = InstallationAccount {
         uid: "i".into(),
         version: String::new(),
-        declared: None,
-        exceeded: None,
+        namespace_label: None,
     };
     NodeChange::Installation(installation, account)
+}
+
+/// Like [`node`], where the namespace `bank` has the label that the installation declares.
+fn node_with_bank() -> ObservedState {
+    const LABEL: &str = "served=true";
+
+    let mut observed = node();
+    let mut change = installation();
+    if let NodeChange::Installation(_, account) = &mut change {
+        account.namespace_label = Some(LABEL.to_owned());
+    }
+    observed.apply(change);
+    observed.authority.put_labels(NamespaceLabels {
+        uid: "bank".into(),
+        name: "bank".into(),
+        labels: [LABEL.to_owned()].into(),
+    });
+    observed
 }
 
 fn uid(id: CgroupId) -> Arc<str> {
@@ -331,15 +350,7 @@ fn pods_of_all_nodes_follow_their_namespaces_group_except_gateways() {
 #[test]
 fn a_denied_declaration_leaves_the_pods_of_a_namespace_alone() {
     for (result, candidates) in [(ReviewResult::Denied, 0), (ReviewResult::Allowed, 1)] {
-        let mut observed = node();
-        let mut change = installation();
-        if let NodeChange::Installation(_, account) = &mut change {
-            account.declared = Some(DeclaredNamespaces {
-                names: ["bank".into()].into(),
-                label: None,
-            });
-        }
-        observed.apply(change);
+        let mut observed = node_with_bank();
         let mut web = pod(10, ["n1", "bank", "web"], json!({}));
         web.inherits_group = true;
         assert_eq!(put(&mut observed, 10, web), PolicyImpact::Authority);
@@ -438,7 +449,7 @@ fn a_provisional_guard_ends_with_its_cgroup() {
 
 #[test]
 fn a_new_private_pod_repeats_the_denied_review_of_its_namespace() {
-    let mut observed = node();
+    let mut observed = node_with_bank();
     add(&mut observed, 10, ["n1", "bank", "ledger"], private());
     let mut now = clock::now();
     observed.track_authority(&MapContents::default(), now);

@@ -67,7 +67,7 @@ pub(super) fn read_gateway(pod: &Pod) -> Result<TestedGateway> {
     let (container, config) = manifests::gateway_container(pod)
         .with_context(|| format!("the pod {} does not run `slimfaas gateway`", pod.name_any()))?;
     let namespace_label = config.namespace_label.context(
-        "the gateway serves a fixed list of namespaces, so the test's namespaces cannot join it; set \
+        "the gateway serves only its own namespace, so the test's namespaces cannot join it; set \
          the chart's clusterWide=true, or examine this installation with `slimfaas check`",
     )?;
     let service_ports = config.service_ports.context(

@@ -16,7 +16,10 @@ pub(super) enum SkipReason {
          take an available volume of that class."
     )]
     NoStorageClass,
-    #[error("The gateways have no store; queued calls need the chart's persistence.enabled=true.")]
+    #[error(
+        "The gateways have no store, which queued calls need; see \
+         docs/reference/kubernetes.md#change-the-storage."
+    )]
     NoStore,
     #[error("Freezing is not enabled; set the chart's agent.freezing.enabled=true.")]
     FreezingDisabled,

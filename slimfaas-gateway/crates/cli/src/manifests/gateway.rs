@@ -50,7 +50,7 @@ impl Gateway {
         };
 
         let selection = NamespaceSelection::of(&config);
-        let mut namespaces = selection.names.clone();
+        let mut namespaces = BTreeSet::from([Arc::clone(&selection.own)]);
         for (name, labels) in labels {
             if selection.includes(name, labels) {
                 namespaces.insert(name.as_str().into());
@@ -68,12 +68,6 @@ impl Gateway {
 
     pub(super) fn namespaces(&self) -> impl Iterator<Item = &str> {
         self.namespaces.iter().map(|name| &**name)
-    }
-
-    /// Returns whether the options name a namespace, which then needs no label to be served.
-    pub(super) fn names(&self, namespace: &str) -> bool {
-        let mut others = self.config.other_namespaces.iter();
-        namespace == self.config.namespace || others.any(|name| name == namespace)
     }
 
     pub(super) fn serves(&self, namespace: &str) -> bool {

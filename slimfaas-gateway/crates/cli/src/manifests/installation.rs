@@ -4,9 +4,7 @@ use k8s_openapi::api::core::v1::{Container, Volume};
 use serde_json::Value;
 use slimfaas_config::annotations;
 use slimfaas_config::plural::counted;
-use slimfaas_kube_objects::installation::{
-    DeclaredNamespaces, INSTALLATION_LABEL, NAMESPACE_LABEL, NAMESPACES,
-};
+use slimfaas_kube_objects::installation::{INSTALLATION_LABEL, NAMESPACE_LABEL, declared_label};
 use slimfaas_kubernetes::OwnPod;
 use slimfaas_model::access::visibility::Trust;
 
@@ -104,25 +102,20 @@ fn examine_declaration(inventory: &Inventory, gateway: &Gateway, findings: &mut 
         return;
     };
     let annotations = typed(&account["metadata"]["annotations"]).unwrap_or_default();
-    // Without a declaration, agents review the installation in all namespaces.
-    let Ok(Some(declared)) = DeclaredNamespaces::of(&annotations) else {
-        return;
-    };
 
     let config = &gateway.config;
-    for served in config.other_namespaces.iter().chain([&config.namespace]) {
-        if served != namespace(account) && !declared.names.contains(served.as_str()) {
-            let message = format!(
-                "its gateways serve the namespace {served}, but node agents guard no pod there; \
-                 add it to the annotation {NAMESPACES}"
-            );
-            findings.push(Finding::error(account, message));
-        }
+    if config.namespace != namespace(account) {
+        let message = format!(
+            "its gateways serve the namespace {}, but node agents guard no pod there; install \
+             them in that namespace, or remove SlimFaas__Namespace",
+            config.namespace
+        );
+        findings.push(Finding::error(account, message));
     }
 
     if let Some(label) = &config.namespace_label {
         let label = format!("{}={}", label.key, label.value);
-        if declared.label.as_ref() != Some(&label) {
+        if declared_label(&annotations) != Some(&label) {
             let message = format!(
                 "its gateways serve the namespaces with the label {label}, but node agents guard \
                  no pod there; set the annotation {NAMESPACE_LABEL} to it"

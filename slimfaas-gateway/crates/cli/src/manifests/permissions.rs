@@ -164,15 +164,12 @@ fn rules_in(namespace: &str, gateway: &Gateway) -> Vec<Rule> {
         ]);
     }
     // The RoleBinding owns the EndpointSlices. A namespace that has joined by a label has none.
-    if config.service_ports.is_some() && gateway.names(namespace) {
+    if config.service_ports.is_some() && is_gateway_namespace {
         let bindings = Rule::new("rbac.authorization.k8s.io", "rolebindings", "get");
         rules.push(bindings.only("slimfaas-services"));
     }
     if config.namespace_label.is_some() && is_gateway_namespace {
         rules.push(Rule::new(CORE_GROUP, "namespaces", "list watch"));
-        if config.store_directory.is_none() {
-            rules.push(Rule::new(CORE_GROUP, "pods/eviction", "create").only("slimfaas-0"));
-        }
     }
 
     // Frozen pods release their resource requests, and are evicted if they cannot regain them.
@@ -199,7 +196,7 @@ pub(super) fn needed(inventory: &Inventory, gateway: &Gateway) -> Vec<Permission
         };
 
         add(&rules_in(namespace, gateway), None);
-        if gateway.names(namespace) {
+        if namespace == gateway.config.namespace {
             add(&job_rules(), None);
         } else if inventory.in_namespace(namespace).any(defines_job) {
             add(&job_rules(), Some(NamespaceConsent::Jobs));

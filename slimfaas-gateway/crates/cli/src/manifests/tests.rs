@@ -865,21 +865,17 @@ fn a_group_on_a_cluster_needs_a_gateway_and_agents() {
 
 #[test]
 fn a_service_account_must_declare_what_its_gateways_serve() {
-    const NAMES: &str = "slimfaas.io/namespaces";
     const LABEL: &str = "slimfaas.io/namespace-label";
 
     let mut gateway = workload("StatefulSet", "slimfaas", "slimfaas gateway");
     gateway["spec"]["template"]["spec"]["containers"][0]["env"] = json!([
-        {"name": "SlimFaas__Namespaces", "value": "bank"},
         {"name": "SlimFaas__NamespaceLabel", "value": "preview=true"},
     ]);
 
     for (annotations, expected) in [
-        (json!({}), None),
-        (json!({NAMES: "bank", LABEL: "preview=true"}), None),
-        (json!({NAMES: "", LABEL: "preview=true"}), Some("bank")),
-        (json!({NAMES: "bank", LABEL: "a=b"}), Some("preview=true")),
-        (json!({NAMES: "bank"}), Some("preview=true")),
+        (json!({LABEL: "preview=true"}), None),
+        (json!({LABEL: "a=b"}), Some("preview=true")),
+        (json!({}), Some("preview=true")),
     ] {
         let labels = json!({"slimfaas.io/gateway": "true"});
         let account = json!({
@@ -929,10 +925,11 @@ fn a_group_joins_the_default_installation_and_must_have_no_other() {
         "SlimFaas__NamespaceLabel",
         "slimfaas.io/served-by=default",
     );
-    let other = gateway_with("b", "SlimFaas__Namespaces", "shop");
-    let group = annotated(namespace(), "Group", "shop");
+    let other = gateway_with("b", "SlimFaas__NamespaceLabel", "team=b");
+    let mut group = annotated(namespace(), "Group", "shop");
+    group["metadata"]["labels"] = json!({"team": "b"});
     let mut labelled = group.clone();
-    labelled["metadata"]["labels"] = json!({"slimfaas.io/served-by": "b"});
+    labelled["metadata"]["labels"]["slimfaas.io/served-by"] = json!("b");
 
     for (mut objects, groups, expected) in [
         (vec![], Declared, Some(UNSERVED)),

@@ -47,23 +47,10 @@ const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &[NAMESPACE, "NAMESPACE"],
         default: "default",
-        doc: "The gateway's own namespace, whose functions are called by their plain names. When \
+        doc: "The gateway's own namespace, whose functions external callers reach by their plain names. When \
               not set, a pod uses the one it runs in.",
         value: Text("a namespace's name", |draft, text| {
             set(&mut draft.config.namespace, values::namespace(text))
-        }),
-    },
-    EnvOption {
-        names: &["SlimFaas__Namespaces", "SLIMFAAS_NAMESPACES"],
-        default: "",
-        doc: "Further namespaces whose functions are served, as \
-              `/function/{name}.{namespace}/…`. The gateway's service account needs the same Role \
-              in each.",
-        value: List("namespaces, separated by commas", |draft, text| {
-            set(
-                &mut draft.config.other_namespaces,
-                entries(text).map(values::namespace).collect(),
-            )
         }),
     },
     EnvOption {

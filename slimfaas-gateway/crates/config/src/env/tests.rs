@@ -129,7 +129,6 @@ fn default_events() -> EventLimits {
 fn the_defaults() {
     let expected = Config {
         namespace: "default".into(),
-        other_namespaces: vec![],
         namespace_label: None,
         namespace_policy: None,
         workload_kinds: vec![],
@@ -259,7 +258,6 @@ fn every_field_has_an_option() {
     let config = Config {
         namespace: "x".into(),
         // Nothing by default, so that there is nothing to replace.
-        other_namespaces: vec![],
         namespace_label: None,
         namespace_policy: None,
         workload_kinds: vec![],
@@ -675,12 +673,10 @@ fn selects_the_orchestrator() {
     check(&[("SLIMFAAS_ORCHESTRATOR", "kubernetes")], |_| {}, &[]);
     check(
         &[
-            ("SLIMFAAS_NAMESPACES", "a, b"),
             ("HOSTNAME", "slimfaas-2"),
             ("SlimFaas__DrainDelaySeconds", "1.5"),
         ],
         |config| {
-            config.other_namespaces = vec!["a".into(), "b".into()];
             config.pod_name = "slimfaas-2".into();
             config.drain_delay = Duration::from_millis(1500);
         },

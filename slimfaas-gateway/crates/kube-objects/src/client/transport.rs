@@ -22,8 +22,8 @@ use tower::BoxError;
 /// Maximum number of streams on one connection. kube-apiserver allows 100 by default, and hyper
 /// would let further requests wait for a watch to end.
 const STREAMS_MAX: u32 = 96;
-/// Maximum number of connections, which is enough for the watches of 800 listed namespaces. Tests
-/// reach it sooner.
+/// Maximum number of connections. One carries all watches; the others are for log streams, and for
+/// the lists of many namespaces that join at once. Tests reach it sooner.
 const CONNECTIONS_MAX: usize = if cfg!(test) { 4 } else { 180 };
 /// Flow-control window of a stream, in bytes. A connection's window is the sum for all its streams,
 /// so that a log with a slow reader never stalls a watch.
@@ -40,10 +40,7 @@ pub(super) type StreamBody = BoxBody<Bytes, hyper::Error>;
 
 /// All streams that a request may use are open.
 #[derive(Debug, thiserror::Error)]
-#[error(
-    "the limit of {CONNECTIONS_MAX} connections to the API server is reached; list fewer \
-     namespaces, or select them by a label"
-)]
+#[error("the limit of {CONNECTIONS_MAX} connections to the API server is reached")]
 struct ConnectionLimitReached;
 
 /// A pool of connections that grows with the number of open streams.

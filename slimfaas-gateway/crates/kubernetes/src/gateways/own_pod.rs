@@ -27,8 +27,6 @@ pub struct OwnPod {
     pub is_ephemeral: bool,
     /// Time from SIGTERM to SIGKILL.
     pub grace_period: Option<Duration>,
-    /// The pod has a node selector or an affinity, so it may not fit a new node.
-    pub is_pinned: bool,
 }
 
 pub(crate) async fn read(
@@ -81,7 +79,6 @@ impl OwnPod {
             volume_bytes: volume_bytes(spec, container, volume),
             is_ephemeral: volume.is_none_or(is_ephemeral),
             grace_period: grace_secs.map(Duration::from_secs),
-            is_pinned: spec.node_selector.is_some() || spec.affinity.is_some(),
         })
     }
 }
@@ -180,7 +177,6 @@ mod tests {
         volume_bytes: None,
         is_ephemeral: false,
         grace_period: Some(Duration::from_secs(75)),
-        is_pinned: false,
     };
     const EPHEMERAL: OwnPod = OwnPod {
         is_ephemeral: true,

@@ -214,7 +214,7 @@ impl PodIndex {
     }
 
     /// Returns the pods that may run without a reported address, in the namespaces that `is_wanted`.
-    pub(super) fn awaiting_address(
+    pub(crate) fn awaiting_address(
         &self,
         is_wanted: impl Fn(&str) -> bool,
     ) -> impl Iterator<Item = &PodFacts> {

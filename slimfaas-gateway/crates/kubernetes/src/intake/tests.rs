@@ -77,10 +77,15 @@ fn read(object: ConfigMap) -> Option<TestChange> {
 
 impl TestWatch {
     fn serving(namespaces: &[&str]) -> Self {
-        let mut names = vec!["shop".to_owned()];
-        names.extend(namespaces.iter().map(ToString::to_string));
-        let selection = NamespaceSelection::new("slimfaas", &names, None);
-        let intake = FactIntake::new("slimfaas", &selection, Some(256 << 20));
+        let selection = NamespaceSelection {
+            own: "slimfaas".into(),
+            label: None,
+            policy: None,
+        };
+        let intake = FactIntake::new(&selection, Some(256 << 20));
+        for name in namespaces.iter().copied().chain(["shop"]) {
+            intake.ledger().select(&name.into());
+        }
 
         let feeds = Arc::<Mutex<BTreeMap<_, _>>>::default();
         let opened = Arc::clone(&feeds);

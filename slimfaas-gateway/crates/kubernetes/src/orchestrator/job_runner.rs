@@ -39,11 +39,10 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 impl KubeOrchestrator {
     /// Watches the jobs of all namespaces until the drain.
     pub(crate) async fn watch_jobs(self: Arc<Self>, mut end: drain::Watch) {
-        let own_namespace = self.options.namespace.as_str().into();
         let changes = jobs::watch_all(
             &self.intake,
             &self.clients.background,
-            &self.namespaces.scopes(),
+            &self.namespaces.scope(),
         );
         let mut changes = changes.ready_chunks(WATCH_BATCH_MAX);
         let mut pods = self.jobs.pods.subscribe();
@@ -62,7 +61,7 @@ impl KubeOrchestrator {
 
             // Each change of any pod causes a pass over all runs, whose number tenants choose.
             let started_at = clock::now();
-            self.jobs.publish_runs(&self.index(), &own_namespace);
+            self.jobs.publish_runs(&self.index(), &self.namespaces.own);
             if started_at.elapsed() >= TIME_SLICE {
                 tokio::time::sleep((3 * started_at.elapsed()).min(PAUSE_MAX)).await;
             }

@@ -169,25 +169,24 @@ fn watch_batch(kube: &KubeOrchestrator) -> SelectAll<BoxStream<'static, BatchCha
         return changes;
     }
 
-    for scope in kube.namespaces.scopes() {
-        changes.push(kube.intake.follow(
-            watches::api(&kube.clients.background, &scope),
-            watches::config(),
-            |job| BatchObject::of_running_job(&job).map(BatchChange::RunningJob),
-            BatchChange::Notice,
-        ));
+    let scope = kube.namespaces.scope();
+    changes.push(kube.intake.follow(
+        watches::api(&kube.clients.background, &scope),
+        watches::config(),
+        |job| BatchObject::of_running_job(&job).map(BatchChange::RunningJob),
+        BatchChange::Notice,
+    ));
 
-        changes.push(kube.intake.follow(
-            watches::api(&kube.clients.background, &scope),
-            watches::config(),
-            |cron_job| {
-                CronJobFacts::of(&cron_job)
-                    .map(Box::new)
-                    .map(BatchChange::CronJob)
-            },
-            BatchChange::Notice,
-        ));
-    }
+    changes.push(kube.intake.follow(
+        watches::api(&kube.clients.background, &scope),
+        watches::config(),
+        |cron_job| {
+            CronJobFacts::of(&cron_job)
+                .map(Box::new)
+                .map(BatchChange::CronJob)
+        },
+        BatchChange::Notice,
+    ));
     changes
 }
 

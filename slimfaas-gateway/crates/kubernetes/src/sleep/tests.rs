@@ -190,7 +190,7 @@ async fn prunes_in_one_write_and_skips_a_kind_that_cannot_be_listed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn restores_the_named_namespaces_without_a_cluster_role() {
+async fn restores_its_own_namespace_without_a_cluster_role() {
     let namespace = FakeNamespace::with_records(&[DEPLOYMENT.record_key("gone")]);
 
     uninstall(&namespace).await.unwrap();

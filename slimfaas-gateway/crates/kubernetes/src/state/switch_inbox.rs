@@ -17,8 +17,8 @@ pub(crate) struct SwitchInbox {
     notify: Notify,
     /// A namespace has joined or left, since the worker last asked.
     have_namespaces_changed: AtomicBool,
-    /// Namespaces whose Services the gateway may not list. Their slices are left as they are.
-    unlisted: Mutex<BTreeSet<String>>,
+    /// The gateway may not list Services, so their slices are left as they are.
+    are_services_denied: AtomicBool,
 }
 
 /// The scaler's request to stop a function's last pod.
@@ -123,15 +123,12 @@ impl SwitchInbox {
         let _ = reply.send(result);
     }
 
-    pub(crate) fn services_listed(&self, namespace: &str) {
-        self.unlisted.lock().remove(namespace);
+    pub(crate) fn set_services_denied(&self, are_denied: bool) {
+        self.are_services_denied
+            .store(are_denied, Ordering::Relaxed);
     }
 
-    pub(crate) fn services_denied(&self, namespace: &str) {
-        self.unlisted.lock().insert(namespace.to_owned());
-    }
-
-    pub(crate) fn knows_services_of(&self, namespace: &str) -> bool {
-        !self.unlisted.lock().contains(namespace)
+    pub(crate) fn are_services_denied(&self) -> bool {
+        self.are_services_denied.load(Ordering::Relaxed)
     }
 }

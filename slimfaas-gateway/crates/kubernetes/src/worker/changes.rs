@@ -45,11 +45,8 @@ const FUNCTION_BYTES: usize = 6 << 10;
 /// Size of a parsed spec, in multiples of its annotations.
 const SPEC_FACTOR: usize = 4;
 
-/// Minimum interval between reads of a Namespace.
+/// Interval between reads of the gateway's own Namespace, if it cannot be watched.
 const NAMESPACE_PERIOD: Duration = Duration::from_secs(3);
-
-/// Minimum interval between reads of any Namespaces, on average.
-const NAMESPACE_READ_SPACING: Duration = Duration::from_millis(100);
 
 /// Delay between a failed watch and the next list. A starting API server denies requests briefly.
 const RELIST_DELAY: Duration = Duration::from_secs(5);
@@ -59,8 +56,8 @@ type ChangeStream = BoxStream<'static, TenantChange<Change>>;
 /// A change of the objects in the index, or of one of their watches.
 pub(crate) enum Change {
     Namespace(Box<NamespaceFacts>),
-    /// A Namespace that is polled could not be read.
-    NamespaceUnreadable(Arc<str>, Box<RequestError>),
+    /// The gateway's own Namespace is polled, and could not be read.
+    NamespaceUnreadable(Box<RequestError>),
     Workload(Box<Workload>),
     Pod(Box<PodFacts>),
     Records(Box<NamespaceRecords>),
@@ -143,7 +140,7 @@ fn workload_bytes(workload: &Workload) -> usize {
     bytes
 }
 
-/// A Namespace that the gateway's options select, by its name, its label or the policy.
+/// A Namespace that the gateway's options select: its own, or one by its label or the policy.
 pub(crate) struct NamespaceFacts {
     pub(crate) name: Arc<str>,
     pub(crate) uid: Uid,
@@ -237,12 +234,13 @@ impl WatchedKind {
         }
     }
 
-    /// Returns an endless stream of the changes to this kind in a scope.
-    pub(crate) fn watch(self, kube: &KubeOrchestrator, scope: &WatchScope) -> ChangeStream {
+    /// Returns an endless stream of the changes to this kind.
+    pub(crate) fn watch(self, kube: &KubeOrchestrator) -> ChangeStream {
         let client = &kube.clients.background;
+        let scope = &kube.namespaces.scope();
 
         match self {
-            Self::Namespace => follow_namespaces(client, scope, &kube.namespaces),
+            Self::Namespace => follow_namespaces(client, &kube.namespaces),
             Self::Workloads(kind @ WorkloadKind::Custom(_)) => {
                 let read = move |object| Workload::of_object(kind, object);
                 let api = dynamic_api(client, scope, &KindInfo::of(kind).api_resource());
@@ -250,44 +248,43 @@ impl WatchedKind {
             }
             // Built-in kinds reach their readers without the cost of a `DynamicObject`.
             Self::Workloads(WorkloadKind::Deployment) => {
-                self.follow(kube, scope, Workload::of_deployment, Change::Workload)
+                self.follow(kube, Workload::of_deployment, Change::Workload)
             }
             Self::Workloads(WorkloadKind::StatefulSet) => {
-                self.follow(kube, scope, Workload::of_stateful_set, Change::Workload)
+                self.follow(kube, Workload::of_stateful_set, Change::Workload)
             }
             Self::Pods => {
                 let read = |pod| PodFacts::of(&pod);
-                self.follow(kube, scope, read, Change::Pod)
+                self.follow(kube, read, Change::Pod)
             }
-            Self::Records => self.follow(kube, scope, NamespaceRecords::of, Change::Records),
-            Self::Wishes => self.follow(kube, scope, NamespaceWishes::of, Change::Wishes),
+            Self::Records => self.follow(kube, NamespaceRecords::of, Change::Records),
+            Self::Wishes => self.follow(kube, NamespaceWishes::of, Change::Wishes),
             Self::Claims => {
                 let read = |claim| ClaimFacts::of(&claim);
-                self.follow(kube, scope, read, Change::Claim)
+                self.follow(kube, read, Change::Claim)
             }
-            Self::Autoscalers => self.follow(kube, scope, AutoscalerFacts::of, Change::Autoscaler),
-            Self::Budgets => self.follow(kube, scope, BudgetFacts::of, Change::Budget),
-            Self::Ingresses => self.follow(kube, scope, IngressFacts::of, Change::Ingress),
+            Self::Autoscalers => self.follow(kube, AutoscalerFacts::of, Change::Autoscaler),
+            Self::Budgets => self.follow(kube, BudgetFacts::of, Change::Budget),
+            Self::Ingresses => self.follow(kube, IngressFacts::of, Change::Ingress),
             Self::DestinationRules => {
                 let api = dynamic_api(client, scope, &destination_rule::api_resource());
                 self.follow_api(&kube.intake, api, SubsetRule::of, Change::SubsetRule)
             }
-            Self::Policies => self.follow(kube, scope, PolicyFacts::of, Change::Policy),
-            Self::Services => self.follow(kube, scope, ServiceFacts::of, Change::Service),
+            Self::Policies => self.follow(kube, PolicyFacts::of, Change::Policy),
+            Self::Services => self.follow(kube, ServiceFacts::of, Change::Service),
         }
     }
 
     fn follow<K, Facts: 'static>(
         self,
         kube: &KubeOrchestrator,
-        scope: &WatchScope,
         read: impl Fn(K) -> Option<Facts> + Clone + Send + 'static,
         change: fn(Box<Facts>) -> Change,
     ) -> ChangeStream
     where
         K: Watchable<Scope = NamespaceResourceScope, DynamicType = ()>,
     {
-        let api = api::<K>(&kube.clients.background, scope);
+        let api = api::<K>(&kube.clients.background, &kube.namespaces.scope());
         self.follow_api(&kube.intake, api, read, change)
     }
 
@@ -370,14 +367,10 @@ fn is_denied(error: &watcher::Error) -> bool {
 }
 
 /// Follows the Namespaces, which bypass the intake: no tenant can write them.
-fn follow_namespaces(
-    client: &Client,
-    scope: &WatchScope,
-    selection: &NamespaceSelection,
-) -> ChangeStream {
-    let changes = match scope {
+fn follow_namespaces(client: &Client, selection: &NamespaceSelection) -> ChangeStream {
+    let changes = match selection.scope() {
         WatchScope::Cluster => watch_namespaces(client, selection.clone()),
-        WatchScope::Namespace(name) => poll_namespace(client, name, selection.names.len()),
+        WatchScope::Namespace(name) => poll_namespace(client, name),
     };
     changes
         .map(|change| TenantChange {
@@ -401,15 +394,12 @@ fn watch_namespaces(client: &Client, selection: NamespaceSelection) -> BoxStream
     })
 }
 
-/// Reads one of `count` Namespaces periodically. A Role can grant `get` on its own Namespace,
+/// Reads a Namespace periodically. A Role can grant `get` on its own Namespace,
 /// whereas a watch would need a ClusterRole.
-fn poll_namespace(client: &Client, name: &Arc<str>, count: usize) -> BoxStream<'static, Change> {
+fn poll_namespace(client: &Client, name: Arc<str>) -> BoxStream<'static, Change> {
     let api = Api::<Namespace>::all(client.clone());
-    let name = Arc::clone(name);
-    let count = u32::try_from(count).unwrap_or(u32::MAX);
-    let period = NAMESPACE_PERIOD.max(NAMESPACE_READ_SPACING * count);
 
-    let pauses = stream::iter([Duration::ZERO]).chain(stream::repeat(period));
+    let pauses = stream::iter([Duration::ZERO]).chain(stream::repeat(NAMESPACE_PERIOD));
     pauses
         .then(tokio::time::sleep)
         .then(move |()| read_namespace(api.clone(), Arc::clone(&name)))
@@ -419,7 +409,7 @@ fn poll_namespace(client: &Client, name: &Arc<str>, count: usize) -> BoxStream<'
 async fn read_namespace(api: Api<Namespace>, name: Arc<str>) -> Change {
     match Box::pin(api.get_opt(&name)).await {
         Ok(object) => Change::Namespace(NamespaceFacts::of(name, &object.unwrap_or_default())),
-        Err(error) => Change::NamespaceUnreadable(name, Box::new(RequestError::Failed(error))),
+        Err(error) => Change::NamespaceUnreadable(Box::new(RequestError::Failed(error))),
     }
 }
 
@@ -448,10 +438,7 @@ impl Charged for StartEventChange {
 
 /// Watches the Events that explain failed starts. `Pulling` is the first sign that a pod's volumes
 /// and sandbox work, and supersedes warnings about them.
-pub(crate) fn start_events(
-    kube: &KubeOrchestrator,
-    scope: &WatchScope,
-) -> BoxStream<'static, StartEventChange> {
+pub(crate) fn start_events(kube: &KubeOrchestrator) -> BoxStream<'static, StartEventChange> {
     // Field selectors have no "or", so each reason of a `Normal` Event needs a watch.
     let selectors = [
         "type=Warning",
@@ -461,7 +448,7 @@ pub(crate) fn start_events(
     ];
     let watches = selectors.map(|selector| {
         kube.intake.follow(
-            api(&kube.clients.background, scope),
+            api(&kube.clients.background, &kube.namespaces.scope()),
             config().fields(selector),
             |event: ClusterEvent| StartEvent::of(event).map(StartEventChange::Applied),
             StartEventChange::Notice,

@@ -26,7 +26,7 @@ impl KubeWorker {
     }
 
     fn selected_namespaces(&self) -> BTreeSet<Arc<str>> {
-        let mut selected = self.kube.namespaces.names.clone();
+        let mut selected = BTreeSet::from([Arc::clone(&self.kube.namespaces.own)]);
         selected.extend(self.namespaces.keys().cloned());
         selected
     }
@@ -35,12 +35,11 @@ impl KubeWorker {
     pub(super) fn update_served_namespaces(&mut self) {
         let selected = self.selected_namespaces();
         let joining = self.admit_namespaces(&selected);
-        let listing = self.lists.listing().intersection(&self.admitted);
 
         let mut index = self.kube.index_mut();
-        log_changes(index.namespaces.listing(), &listing);
+        log_changes(index.namespaces.listing(), &self.admitted);
         index.joining.extend(joining);
-        let affected = index.set_served(selected.clone(), listing);
+        let affected = index.set_served(selected.clone(), self.admitted.clone());
         self.unpublished.functions.extend(affected);
 
         let options = &self.kube.options;
@@ -58,12 +57,14 @@ impl KubeWorker {
     /// Returns the namespaces that have become complete and are within their budget of work, each
     /// with the state to show until its functions are published.
     fn admit_namespaces(&mut self, selected: &BTreeSet<Arc<str>>) -> BTreeMap<Arc<str>, ListState> {
-        let complete = self.lists.listing().intersection(&self.admitted);
         let former = self.kube.index().namespaces.served().clone();
 
         let mut joining = BTreeMap::new();
         for name in selected {
-            if complete.covers(name) && !former.includes(name) && self.enforce_work_budget(name) {
+            if self.admitted.covers(name)
+                && !former.includes(name)
+                && self.enforce_work_budget(name)
+            {
                 let state = former.listing.state(name).unwrap_or(ListState::Partial);
                 joining.insert(Arc::clone(name), state);
             }
@@ -94,7 +95,7 @@ impl KubeWorker {
         let joining = Listing::AllExcept(self.kube.index().joining.clone());
         let listing = self
             .lists
-            .strict_listing(&self.selected_namespaces())
+            .listing(&self.selected_namespaces())
             .intersection(&self.admitted)
             .intersection(&self.optional_listing)
             .intersection(&joining);
@@ -146,20 +147,16 @@ impl KubeWorker {
     }
 }
 
-/// Logs the namespaces that are left out, and those that have caught up since.
+/// Logs the namespaces that exceed their budget, and those that have caught up since.
 fn log_changes(former: &Listing, current: &Listing) {
     for namespace in current.unlisted() {
-        match current.excess(namespace) {
-            Some(excess) if former.excess(namespace) != Some(excess) => tracing::warn!(
+        if let Some(excess) = current.excess(namespace)
+            && former.excess(namespace) != Some(excess)
+        {
+            tracing::warn!(
                 %namespace,
                 "stopped evaluating a namespace, which stays awake without functions: {excess}"
-            ),
-            None if *former == Listing::Nothing => tracing::warn!(
-                %namespace,
-                "failed to list a namespace; serving the others, and will retry (if it was deleted, \
-                 remove it from SlimFaas__Namespaces)"
-            ),
-            _ => {}
+            );
         }
     }
     for namespace in former.unlisted().filter(|name| current.covers(name)) {

@@ -113,7 +113,7 @@ impl MemoryOrchestrator {
     fn function(&self, name: &str) -> Arc<Function> {
         let view = self.registry.view();
         Arc::clone(
-            view.function_or_member(name)
+            view.function_or_member(view.own_namespace(), name)
                 .expect("a function of the test"),
         )
     }

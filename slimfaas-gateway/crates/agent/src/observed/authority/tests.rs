@@ -1,6 +1,5 @@
 //! Tests of declarations, reviews and their schedule.
 
-use slimfaas_kube_objects::installation::DeclaredNamespaces;
 use slimfaas_platform::clock;
 
 use super::ReviewResult::{Allowed, Denied, Failed};
@@ -29,9 +28,10 @@ struct Cluster {
 }
 
 impl Cluster {
-    /// Returns a cluster with function pods of the namespace `shop` on this node.
+    /// Returns a cluster with function pods of the namespace `shop` on this node. That has
+    /// the [`LABEL`].
     fn new() -> Self {
-        Self {
+        let mut cluster = Self {
             cache: AuthorityCache::default(),
             needed: NeededNamespaces {
                 all: ["shop".into()].into(),
@@ -40,17 +40,18 @@ impl Cluster {
             inherited: Access::Open,
             now: clock::now(),
             version: 0,
-        }
+        };
+        cluster.label("shop", &[LABEL]);
+        cluster
     }
 
     /// Adds or updates an installation in `home`, whose UID is `home` too.
-    fn install(&mut self, home: &str, declared: Option<DeclaredNamespaces>) {
+    fn install(&mut self, home: &str, label: Option<&str>) {
         self.version += 1;
         let account = InstallationAccount {
             uid: home.into(),
             version: self.version.to_string(),
-            declared,
-            exceeded: None,
+            namespace_label: label.map(str::to_owned),
         };
         self.cache.put(installation(home), account);
     }
@@ -68,7 +69,7 @@ impl Cluster {
     fn install_teams(&mut self, count: u32) {
         for number in 0..count {
             let home = format!("team-{number}");
-            self.install(&home, Some(DeclaredNamespaces::default()));
+            self.install(&home, None);
             self.label(&home, &[]);
         }
         self.run(PACE * count, Allowed);
@@ -143,33 +144,24 @@ fn allow_own_namespace(request: &ReviewRequest) -> ReviewResult {
     }
 }
 
-fn declare(names: &[&str], label: Option<&str>) -> DeclaredNamespaces {
-    DeclaredNamespaces {
-        names: names.iter().copied().map(Arc::from).collect(),
-        label: label.map(str::to_owned),
-    }
-}
-
 /// Asserts the access to `shop` after `results`, which are two thirds of the grace period apart.
 #[track_caller]
 fn check(home: &str, inherited: Access, results: &[ReviewResult], expected: Access) {
-    for declared in [None, Some(declare(&["shop"], None))] {
-        let mut cluster = Cluster::new();
-        cluster.inherited = inherited;
-        cluster.install(home, declared);
-        cluster.track();
+    let mut cluster = Cluster::new();
+    cluster.inherited = inherited;
+    cluster.install(home, Some(LABEL));
+    cluster.track();
 
-        for result in results {
-            cluster.now += GRACE * 2 / 3;
-            let review = request(home, Some("shop"));
-            cluster.cache.record(&review, *result, cluster.now);
-        }
-        assert_eq!(cluster.access("shop"), expected);
-
-        cluster.cache.remove(home);
-        cluster.track();
-        assert_eq!(cluster.access("shop"), Access::Open, "after uninstalling");
+    for result in results {
+        cluster.now += GRACE * 2 / 3;
+        let review = deciding_review(&installation(home), &"shop".into());
+        cluster.cache.record(&review, *result, cluster.now);
     }
+    assert_eq!(cluster.access("shop"), expected);
+
+    cluster.cache.remove(home);
+    cluster.track();
+    assert_eq!(cluster.access("shop"), Access::Open, "after uninstalling");
 }
 
 #[test]
@@ -189,13 +181,13 @@ fn errors_and_brief_revocations_open_nothing() {
 #[test]
 fn new_installations_are_paced_limited_and_close_nothing() {
     let mut cluster = Cluster::new();
-    cluster.install("faas", None);
+    cluster.install("faas", Some(LABEL));
     let first = cluster.run(Duration::ZERO, Denied);
-    assert_eq!(first, [request("faas", Some("shop"))]);
+    assert_eq!(first, [request("faas", None)]);
 
-    cluster.install("evil", Some(declare(&["shop"], None)));
+    cluster.install("evil", Some(LABEL));
     cluster.track();
-    let hostile = (cluster.now + PACE, request("evil", Some("shop")));
+    let hostile = (cluster.now + PACE, request("evil", None));
     assert_eq!(cluster.access("shop"), Access::Open);
     assert_eq!(cluster.cache.next_review(), Some(&hostile));
 
@@ -216,36 +208,33 @@ fn new_installations_are_paced_limited_and_close_nothing() {
 
 #[test]
 fn a_hundred_installations_are_reviewed_once_and_then_rarely() {
-    for declared in [Some(DeclaredNamespaces::default()), None] {
-        let mut cluster = Cluster::new();
-        cluster.needed = NeededNamespaces::default();
-        let homes: Vec<_> = (0..100).map(|number| format!("team-{number}")).collect();
-        for home in &homes {
-            cluster.install(home, declared.clone());
-            cluster.label(home, &[]);
-        }
-
-        assert_eq!(cluster.run(PACE * 100, Allowed).len(), 100);
-        for home in &homes {
-            assert_eq!(cluster.access(home), Access::Served);
-        }
-
-        // That is at most 0.05 a second, and no installation is left out.
-        let routine = cluster.run(HOUR, Allowed);
-        assert!(routine.len() <= 180, "{} reviews", routine.len());
-        assert_eq!(BTreeSet::from_iter(routine).len(), 100);
+    let mut cluster = Cluster::new();
+    cluster.needed = NeededNamespaces::default();
+    let homes: Vec<_> = (0..100).map(|number| format!("team-{number}")).collect();
+    for home in &homes {
+        cluster.install(home, None);
+        cluster.label(home, &[]);
     }
+
+    assert_eq!(cluster.run(PACE * 100, Allowed).len(), 100);
+    for home in &homes {
+        assert_eq!(cluster.access(home), Access::Served);
+    }
+
+    // That is at most 0.05 a second, and no installation is left out.
+    let routine = cluster.run(HOUR, Allowed);
+    assert!(routine.len() <= 180, "{} reviews", routine.len());
+    assert_eq!(BTreeSet::from_iter(routine).len(), 100);
 }
 
 #[test]
 fn an_update_of_the_service_account_repeats_its_reviews() {
     let mut cluster = Cluster::new();
-    let declared = declare(&["shop"], None);
-    cluster.install("faas", Some(declared.clone()));
+    cluster.install("faas", Some(LABEL));
     cluster.run(Duration::ZERO, Allowed);
     assert_eq!(cluster.run(ROUTINE_DELAY / 2, Denied), []);
 
-    cluster.install("faas", Some(declared));
+    cluster.install("faas", Some(LABEL));
     cluster.run(Duration::ZERO, Denied);
 
     assert_eq!(cluster.access("shop"), Access::Guarded);
@@ -254,15 +243,14 @@ fn an_update_of_the_service_account_repeats_its_reviews() {
 #[test]
 fn one_review_serves_only_the_declared_namespaces_of_a_cluster_role() {
     let mut cluster = Cluster::new();
-    cluster.install("faas", Some(declare(&["listed"], Some(LABEL))));
+    cluster.install("faas", Some(LABEL));
     cluster.label("faas", &[]);
-    cluster.label("listed", &[]);
     cluster.label("labelled", &[LABEL]);
     cluster.label("shop", &["preview=false"]);
 
     let expected = [request("faas", Some("faas")), request("faas", None)];
     assert_eq!(cluster.run(PACE * 10, Allowed), expected);
-    for namespace in ["faas", "listed", "labelled"] {
+    for namespace in ["faas", "labelled"] {
         assert_eq!(cluster.access(namespace), Access::Served);
     }
     assert_eq!(cluster.access("shop"), Access::Open);
@@ -282,7 +270,8 @@ fn one_review_serves_only_the_declared_namespaces_of_a_cluster_role() {
 fn a_namespace_whose_labels_are_unknown_is_guarded_only_for_an_allowed_installation() {
     for (result, expected) in [(Allowed, Access::Guarded), (Denied, Access::Open)] {
         let mut cluster = Cluster::new();
-        cluster.install("faas", Some(declare(&[], Some(LABEL))));
+        cluster.cache.remove_namespace("shop");
+        cluster.install("faas", Some(LABEL));
 
         cluster.run(PACE, result);
 
@@ -293,11 +282,11 @@ fn a_namespace_whose_labels_are_unknown_is_guarded_only_for_an_allowed_installat
 #[test]
 fn authority_does_not_pass_to_a_new_namespace_of_the_same_name() {
     let mut cluster = Cluster::new();
-    cluster.install("faas", Some(declare(&["shop"], None)));
-    cluster.label("shop", &[]);
+    cluster.install("faas", Some(LABEL));
     cluster.run(PACE, Allowed);
 
     cluster.cache.remove_namespace("shop");
+    cluster.label("shop", &[]);
     cluster.run(Duration::ZERO, Denied);
 
     assert_eq!(cluster.access("shop"), Access::Open);
@@ -307,15 +296,19 @@ fn authority_does_not_pass_to_a_new_namespace_of_the_same_name() {
 fn too_many_declarations_are_reported_and_spare_the_local_namespaces() {
     let mut cluster = Cluster::new();
     for number in 0..=DECLARATIONS_MAX.isqrt() {
-        cluster.install(&format!("home-{number}"), None);
-        cluster.label(&format!("app-{number}"), &[]);
+        cluster.install(&format!("home-{number}"), Some(LABEL));
+        cluster.label(&format!("app-{number}"), &[LABEL]);
     }
 
     let exceeded = cluster.track();
 
     let installations = cluster.cache.installations().len();
     assert!(exceeded.contains_key(&AgentLimit::AccessReviews));
-    assert!(cluster.cache.reviews.len() <= DECLARATIONS_MAX + installations);
+    let namespaces = cluster.cache.namespaces.values();
+    let declarations: usize = namespaces
+        .map(|namespace| namespace.declarations.len())
+        .sum();
+    assert!(declarations <= DECLARATIONS_MAX + installations);
     assert_eq!(
         cluster.cache.namespaces["shop"].declarations.len(),
         installations
@@ -323,42 +316,39 @@ fn too_many_declarations_are_reported_and_spare_the_local_namespaces() {
 }
 
 #[test]
-fn undeclared_and_then_large_installations_are_limited_first() {
-    let names: Vec<_> = (0..1000).map(|number| format!("app-{number}")).collect();
-    let names: Vec<_> = names.iter().map(String::as_str).collect();
+fn large_installations_are_limited_first() {
+    const NAMESPACES: usize = 1000;
+    const COMMON: &str = "common=true";
 
-    for declared in [None, Some(declare(&names, None))] {
-        let mut cluster = Cluster::new();
-        for name in &names {
-            cluster.label(name, &[]);
-        }
-        for number in 0..=DECLARATIONS_MAX / names.len() {
-            cluster.install(&format!("evil-{number}"), declared.clone());
-        }
-        cluster.install("faas", Some(declare(&["app-999"], None)));
-
-        let exceeded = cluster.track();
-
-        let declaration = request("faas", Some("app-999"));
-        assert!(cluster.cache.reviews.contains_key(&declaration));
-        assert!(exceeded[&AgentLimit::AccessReviews].starts_with("evil"));
+    let mut cluster = Cluster::new();
+    for number in 0..NAMESPACES {
+        cluster.label(&format!("app-{number}"), &[COMMON]);
     }
+    cluster.label("app-999", &[COMMON, LABEL]);
+    for number in 0..=DECLARATIONS_MAX / NAMESPACES {
+        cluster.install(&format!("evil-{number}"), Some(COMMON));
+    }
+    cluster.install("faas", Some(LABEL));
+
+    let exceeded = cluster.track();
+
+    let declarations = &cluster.cache.namespaces["app-999"].declarations;
+    assert!(declarations.contains(&request("faas", None)));
+    assert!(exceeded[&AgentLimit::AccessReviews].starts_with("evil"));
 }
 
 #[test]
 fn updates_of_a_service_account_are_rate_limited_and_do_not_stop_routine_reviews() {
     let mut cluster = Cluster::new();
     cluster.install_teams(10);
-    for number in 0..50 {
-        cluster.label(&format!("app-{number}"), &[]);
-    }
-    cluster.install("evil", None);
+    cluster.label("evil", &[]);
+    cluster.install("evil", Some(LABEL));
     cluster.run(PACE * 100, Denied);
 
     let mut reviews = Vec::new();
-    for _ in 0..120 {
-        cluster.install("evil", None);
-        reviews.extend(cluster.run(Duration::from_secs(15), Denied));
+    for _ in 0..1800 {
+        cluster.install("evil", Some(LABEL));
+        reviews.extend(cluster.run(Duration::from_secs(1), Denied));
     }
 
     // The burst, and in each of the 90 periods a repeated and a routine review.
@@ -373,11 +363,10 @@ fn updates_of_a_service_account_are_rate_limited_and_do_not_stop_routine_reviews
 fn a_late_role_binding_does_not_wait_for_the_routine_cycle() {
     let mut cluster = Cluster::new();
     cluster.install_teams(100);
-    let remote: Vec<_> = (0..20).map(|number| format!("team-{number}")).collect();
-    let remote: Vec<_> = remote.iter().map(String::as_str).collect();
-    cluster.install("evil", Some(declare(&remote, None)));
-    cluster.install("old", None);
-    cluster.install("faas", Some(declare(&["shop"], None)));
+    for number in 0..20 {
+        cluster.install(&format!("evil-{number}"), Some("remote=true"));
+    }
+    cluster.install("faas", Some(LABEL));
     cluster.run_with(HOUR, allow_own_namespace);
 
     let idle = cluster.run_with(HOUR * 2, allow_own_namespace);
@@ -387,14 +376,14 @@ fn a_late_role_binding_does_not_wait_for_the_routine_cycle() {
     assert_eq!(cluster.access("shop"), Access::Open);
 
     let reviews = cluster.run(ROUTINE_DELAY + ROUTINE_PACE * 2, Allowed);
-    assert!(reviews.contains(&request("faas", Some("shop"))));
+    assert!(reviews.contains(&request("faas", None)));
     assert_eq!(cluster.access("shop"), Access::Served);
 }
 
 #[test]
 fn only_the_denials_of_an_unserved_namespace_expire() {
     let mut cluster = Cluster::new();
-    cluster.install("faas", Some(declare(&["shop"], None)));
+    cluster.install("faas", Some(LABEL));
     cluster.run(ROUTINE_DELAY / 2, Denied);
 
     assert!(cluster.cache.expire_denials("shop"));
@@ -405,32 +394,37 @@ fn only_the_denials_of_an_unserved_namespace_expire() {
 }
 
 #[test]
-fn authority_outlasts_a_change_of_the_label_until_the_new_review_is_conclusive() {
-    for (before, after) in [(None, Some(LABEL)), (Some(LABEL), None)] {
-        for (result, expected) in [(Allowed, Access::Served), (Denied, Access::Guarded)] {
-            let mut cluster = Cluster::new();
-            cluster.label("shop", &[]);
-            cluster.install("faas", Some(declare(&["shop"], before)));
-            cluster.run(RETRY_DELAY_MAX, Allowed);
+fn an_installation_without_a_label_serves_only_its_own_namespace() {
+    let mut cluster = Cluster::new();
+    cluster.label("faas", &[]);
+    cluster.install("faas", None);
 
-            cluster.install("faas", Some(declare(&["shop"], after)));
-            cluster.track();
-            assert_eq!(cluster.access("shop"), Access::Served);
-            cluster.run(RETRY_DELAY_MAX, Denied);
-            assert_eq!(cluster.access("shop"), Access::Served);
+    assert_eq!(
+        cluster.run(PACE * 10, Allowed),
+        [request("faas", Some("faas"))]
+    );
+    assert_eq!(cluster.access("faas"), Access::Served);
+    assert_eq!(cluster.access("shop"), Access::Open);
+}
 
-            cluster.run(RETRY_DELAY_MAX, result);
-            assert_eq!(cluster.access("shop"), expected);
-            assert_eq!(cluster.cache.reviews.len(), 1);
-        }
-    }
+#[test]
+fn a_withdrawn_label_ends_authority_at_once_and_guards_after_the_grace_period() {
+    let mut cluster = Cluster::new();
+    cluster.install("faas", Some(LABEL));
+    cluster.run(PACE, Allowed);
+
+    cluster.install("faas", None);
+    cluster.track();
+    assert_eq!(cluster.access("shop"), Access::Guarded);
+
+    cluster.run(GRACE, Allowed);
+    assert_eq!(cluster.access("shop"), Access::Open);
 }
 
 #[test]
 fn a_recreated_namespace_has_no_authority_before_the_deletion_is_reported() {
     let mut cluster = Cluster::new();
-    cluster.install("faas", Some(declare(&["shop"], None)));
-    cluster.label("shop", &[]);
+    cluster.install("faas", Some(LABEL));
     cluster.run(PACE, Allowed);
 
     cluster.cache.put_labels(NamespaceLabels {
@@ -449,8 +443,8 @@ fn watched_cluster() -> Cluster {
     let mut cluster = Cluster::new();
     cluster.cache.apply_rbac(&RbacEvent::Listed, cluster.now);
     cluster.install_teams(100);
-    cluster.install("faas", Some(declare(&["shop"], None)));
-    cluster.install("evil", Some(declare(&["team-1"], None)));
+    cluster.install("faas", Some(LABEL));
+    cluster.install("evil", Some("remote=true"));
     cluster.run_with(HOUR, |review| {
         if review.installation == installation("evil") {
             Denied
@@ -488,68 +482,54 @@ fn an_idle_agent_reviews_nothing_unless_a_watch_of_rbac_fails() {
 
 #[test]
 fn a_revocation_is_reviewed_at_once_and_ends_the_guards_after_the_grace_period() {
-    for scope in [
-        RbacScope::Namespace("shop".into()),
-        RbacScope::Account(installation("faas")),
-    ] {
-        let mut cluster = watched_cluster();
+    let mut cluster = watched_cluster();
 
-        change_rbac(&mut cluster, scope);
-        assert_eq!(cluster.run(PACE, Denied), [request("faas", Some("shop"))]);
-        assert_eq!(cluster.access("shop"), Access::Guarded);
+    change_rbac(&mut cluster, RbacScope::Account(installation("faas")));
+    assert_eq!(cluster.run(PACE, Denied), [request("faas", None)]);
+    assert_eq!(cluster.access("shop"), Access::Guarded);
 
-        cluster.run(GRACE * 2, Denied);
-        assert_eq!(cluster.access("shop"), Access::Open);
-        assert_eq!(cluster.run(HOUR, Denied), []);
-    }
-}
-
-/// Returns a cluster in which a cluster-wide change has left hundreds of reviews of `faas` waiting.
-fn cluster_with_backlog() -> Cluster {
-    let mut cluster = Cluster::new();
-    cluster.cache.apply_rbac(&RbacEvent::Listed, cluster.now);
-    cluster.install("faas", None);
-    for number in 0..300 {
-        cluster.label(&format!("team-{number}"), &[]);
-    }
-    cluster.run(HOUR * 4, Allowed);
-
-    change_rbac(&mut cluster, RbacScope::Cluster);
-    cluster.run(ROUTINE_PACE, Allowed);
-    cluster
+    cluster.run(GRACE * 2, Denied);
+    assert_eq!(cluster.access("shop"), Access::Open);
+    assert_eq!(cluster.run(HOUR, Denied), []);
 }
 
 #[test]
 fn a_revocation_does_not_wait_for_the_backlog_of_a_cluster_wide_change() {
-    for name in ["shop", "team-150", "team-99"] {
-        let mut cluster = cluster_with_backlog();
-        let revoked = request("faas", Some(name));
+    for name in ["team-50", "team-99"] {
+        let mut cluster = watched_cluster();
+        change_rbac(&mut cluster, RbacScope::Cluster);
+        cluster.run(PACE * 5, Allowed);
 
         change_rbac(&mut cluster, RbacScope::Namespace(name.into()));
-        let reviews = cluster.run(ROUTINE_PACE, Denied);
+        let reviews = cluster.run(PACE * 2, Denied);
 
-        assert!(reviews.contains(&revoked), "{name}");
+        assert!(reviews.contains(&request(name, Some(name))), "{name}");
     }
 }
 
 #[test]
-fn a_tenant_cannot_stall_the_backlog_of_a_cluster_wide_change() {
-    let mut cluster = cluster_with_backlog();
+fn tenants_cannot_stall_the_backlog_of_a_cluster_wide_change() {
+    let mut cluster = watched_cluster();
+    change_rbac(&mut cluster, RbacScope::Cluster);
 
+    // These tenants alone ask for more reviews than the pace allows.
     let mut reviewed = BTreeSet::new();
-    for _ in 0..600 {
-        change_rbac(&mut cluster, RbacScope::Namespace("shop".into()));
-        reviewed.extend(cluster.run(Duration::from_secs(1), Allowed));
+    for _ in 0..250 {
+        for number in 0..20 {
+            let name = format!("team-{number}");
+            change_rbac(&mut cluster, RbacScope::Namespace(name.into()));
+        }
+        reviewed.extend(cluster.run(PACE, Allowed));
     }
 
-    assert!(reviewed.len() >= 20, "{} declarations", reviewed.len());
+    assert_eq!(reviewed.len(), cluster.cache.reviews.len());
 }
 
 #[test]
 fn a_result_just_after_a_change_or_a_failed_review_is_not_the_last() {
     for (duration, early_result) in [(PACE, Allowed), (GRACE, Failed)] {
         let mut cluster = watched_cluster();
-        change_rbac(&mut cluster, RbacScope::Namespace("shop".into()));
+        change_rbac(&mut cluster, RbacScope::Account(installation("faas")));
         cluster.run(duration, early_result);
         assert_eq!(cluster.access("shop"), Access::Served);
 
@@ -563,7 +543,7 @@ fn inherited_guards_end_although_rbac_does_not_change() {
     let mut cluster = Cluster::new();
     cluster.inherited = Access::Guarded;
     cluster.cache.apply_rbac(&RbacEvent::Listed, cluster.now);
-    cluster.install("faas", Some(declare(&["shop"], None)));
+    cluster.install("faas", Some(LABEL));
 
     cluster.run(GRACE * 2, Denied);
 
@@ -576,7 +556,7 @@ fn a_tenant_that_keeps_changing_its_role_bindings_causes_few_reviews() {
 
     let mut reviews = 0;
     for _ in 0..600 {
-        change_rbac(&mut cluster, RbacScope::Namespace("shop".into()));
+        change_rbac(&mut cluster, RbacScope::Namespace("team-1".into()));
         reviews += cluster.run(Duration::from_secs(1), Allowed).len();
     }
 

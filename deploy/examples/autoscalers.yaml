@@ -44,6 +44,6 @@ spec:
   triggers:
     - type: metrics-api
       metadata:
-        url: http://slimfaas.default:5000/status-function/fibonacci3
+        url: http://slimfaas.slimfaas:5000/status-function/fibonacci3
         valueLocation: WantedReplicas
         targetValue: "1"

@@ -1,5 +1,5 @@
 # A topic calls a function, and the function publishes an event (docs/guides/kafka.md). Not part of `base`, because it brings a
-# broker: one to try this with, which loses everything with its pod. Needs the component `kafka` or the chart's
+# broker: one to try this with, which loses everything with its pod. Needs the chart's
 # `kafka.enabled`, in the same namespace.
 #
 #   kubectl apply --filename deploy/examples/kafka.yaml

@@ -1,4 +1,4 @@
-//! Renders the manifests of `deploy/` with kubectl's kustomize and with Helm.
+//! Renders the charts of `deploy/` with Helm, and its examples with kubectl's kustomize.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -22,6 +22,7 @@ pub struct Renderer {
     helm: PathBuf,
     /// Name of the chart and of its release.
     chart: &'static str,
+    chart_dir: PathBuf,
 }
 
 impl Renderer {
@@ -34,6 +35,7 @@ impl Renderer {
             kubectl: binary(KUBECTL, "kubectl")?,
             helm: binary(HELM, "helm")?,
             chart: GATEWAY_CHART,
+            chart_dir: chart_dir(GATEWAY_CHART),
         })
     }
 
@@ -42,8 +44,26 @@ impl Renderer {
     pub fn for_agent(&self) -> Self {
         Self {
             chart: AGENT_CHART,
+            chart_dir: chart_dir(AGENT_CHART),
             ..self.clone()
         }
+    }
+
+    /// Copies the chart into `dir`, and returns a renderer for that copy, which a test may change.
+    ///
+    /// # Errors
+    /// Fails if the copy does.
+    pub fn for_copy_in(&self, dir: &Path) -> Result<Self> {
+        output(
+            Command::new("cp")
+                .arg("-R")
+                .arg(self.chart_dir.join("."))
+                .arg(dir),
+        )?;
+        Ok(Self {
+            chart_dir: dir.to_owned(),
+            ..self.clone()
+        })
     }
 
     /// Returns a renderer that uses Helm 3 instead of Helm 4.
@@ -74,16 +94,16 @@ impl Renderer {
     }
 
     /// Runs Helm with `arguments`, the chart's directory and `--set` for each of `values`, and
-    /// returns its output. Unless `values` say otherwise, a gateway serves only its own namespace,
-    /// so that tests can share a cluster.
+    /// returns its output. Unless `values` say otherwise, there is one gateway, which serves only its
+    /// own namespace, so that tests can share a cluster.
     ///
     /// # Errors
     /// Fails if Helm does.
     pub fn helm(&self, arguments: &[&str], values: &[&str]) -> Result<String> {
         let mut helm = Command::new(&self.helm);
-        helm.args(arguments).arg(chart_dir(self.chart));
+        helm.args(arguments).arg(&self.chart_dir);
         if self.chart == GATEWAY_CHART {
-            helm.args(["--set", "clusterWide=false"]);
+            helm.args(["--set", "clusterWide=false,replicas=1"]);
         }
         for value in values {
             helm.args(["--set", value]);
@@ -91,8 +111,8 @@ impl Renderer {
         output(&mut helm)
     }
 
-    /// Installs the chart under its own name, or upgrades it, in the cluster of KUBECONFIG; waits
-    /// for nothing.
+    /// Installs the chart under its own name, or upgrades it, in the cluster of KUBECONFIG. Only
+    /// a first installation waits for its pods.
     ///
     /// # Errors
     /// Fails if Helm or the API server rejects the release.
@@ -137,14 +157,20 @@ pub fn deploy() -> PathBuf {
         .join("deploy")
 }
 
+/// The chart's directory with the alerts and the Grafana dashboard.
+#[must_use]
+pub fn monitoring() -> PathBuf {
+    chart_dir(GATEWAY_CHART).join("monitoring")
+}
+
 /// Returns a Prometheus rule file with the default and the optional alerts.
 ///
 /// # Errors
 /// Fails if a file cannot be read, or is not a `PrometheusRule`.
 pub fn alert_rules() -> Result<Value> {
     let mut groups = Vec::new();
-    for file in ["monitoring/alerts.yaml", "monitoring/optional/alerts.yaml"] {
-        for rule in objects(&std::fs::read_to_string(deploy().join(file))?)? {
+    for file in ["alerts.yaml", "optional/alerts.yaml"] {
+        for rule in objects(&std::fs::read_to_string(monitoring().join(file))?)? {
             let found = rule["spec"]["groups"].as_array();
             groups.extend_from_slice(found.with_context(|| format!("{file} has no groups"))?);
         }

@@ -67,6 +67,16 @@ impl Page {
         Ok((Self(before.to_owned()), Self(after.to_owned())))
     }
 
+    /// Returns the part between the headings `first` and `end`.
+    ///
+    /// # Errors
+    /// Fails unless the page has these headings in this order.
+    pub fn section(&self, first: &str, end: &str) -> Result<Self> {
+        let (_, rest) = self.split(first)?;
+        let (section, _) = rest.split(end)?;
+        Ok(section)
+    }
+
     /// Replaces text in commands and outputs alike.
     #[must_use]
     pub fn replace(&self, from: &str, to: &str) -> Self {

@@ -15,12 +15,14 @@ mod e2e {
     mod agents;
     mod autoscalers;
     mod cluster;
+    mod demo;
     mod exposure;
     mod fixture;
     mod freezable;
     mod functions;
     mod helm;
     mod host;
+    mod labelled_release;
     mod load;
     mod nodes;
     mod phases;
@@ -44,6 +46,7 @@ mod e2e {
     mod freezing;
     mod groups;
     mod identity;
+    mod installation;
     mod job_failures;
     mod jobs;
     mod kafka;

@@ -1,4 +1,4 @@
-//! Checks `deploy/` without a cluster: the manifests render, Helm and kustomize agree, and all
+//! Checks `deploy/` without a cluster: the charts render, the plain manifests match them, and all
 //! options, annotations and metrics exist. Needs kubectl, Helm and promtool, which
 //! `cargo xtask tools` installs.
 
@@ -8,24 +8,25 @@ mod manifests {
     mod dockerfile;
     mod metrics;
     mod other_systems;
+    mod plain;
     mod restore;
     mod scheduling;
 }
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
-use slimfaas_tests::manifests::{Renderer, alert_rules, charts, deploy, objects};
+use slimfaas_tests::manifests::{Renderer, alert_rules, charts, deploy, monitoring, objects};
 use slimfaas_tests::process::{self, Scratch};
 use slimfaas_tests::require::skip_or_fail;
 use slimfaas_tests::tools;
 
-/// Images that a kustomization or the chart may use; `0.1.0` stands for the workspace's version.
+/// Images that an example or a chart may use; `0.1.0` stands for the workspace's version.
 const IMAGES: &[&str] = &[
     "slimfaas:0.1.0",
     "slimfaas:dev",
@@ -43,9 +44,8 @@ const IMAGES: &[&str] = &[
 /// Non-default settings for every value of the chart.
 const EVERYTHING: &[&str] = &[
     "replicas=3",
-    "namespaces={functions,jobs}",
     "service.type=NodePort,service.nodePort=30021,service.annotations.a=b",
-    "ingress.enabled=true,ingress.className=nginx,ingress.tlsSecret=certificate,ingress.annotations.a=b",
+    "ingress.enabled=true,ingress.controllerNamespace=edge,ingress.className=nginx,ingress.tlsSecret=certificate,ingress.annotations.a=b",
     "persistence.storageClass=fast,persistence.size=5Gi,persistence.whenDeleted=Delete",
     "peerKey.existingSecret=mine,adminToken.existingSecret=tokens",
     "podSecurityContext.runAsUser=1000810000,podSecurityContext.runAsGroup=0,podSecurityContext.fsGroup=null",
@@ -81,51 +81,33 @@ fn renderer(test: &str) -> Option<Renderer> {
         .ok()
 }
 
-/// Every directory below `deploy/` with a kustomization that can be applied: components are parts
-/// of those.
-fn kustomizations() -> Result<Vec<PathBuf>> {
-    let mut found = Vec::new();
-    let mut dirs = vec![deploy()];
-    while let Some(dir) = dirs.pop() {
-        for entry in fs::read_dir(&dir).with_context(|| format!("cannot list {}", dir.display()))? {
-            let path = entry?.path();
-            if path.is_dir() {
-                dirs.push(path);
-            } else if path.ends_with("kustomization.yaml")
-                && objects(&fs::read_to_string(&path)?)?[0]["kind"] == "Kustomization"
-            {
-                found.push(dir.clone());
-            }
-        }
-    }
-    found.sort();
-    Ok(found)
-}
-
-/// Renders every installable variant. Returns its name, for messages, and its objects.
+/// Renders the examples, and variants of both charts. Returns the name of each, for messages, and
+/// its objects.
 fn everything(renderer: &Renderer) -> Result<Vec<(String, Vec<Value>)>> {
     let mut all = Vec::new();
-    for dir in kustomizations()? {
-        all.push((
-            dir.display().to_string(),
-            objects(&renderer.kustomize(&dir)?)?,
-        ));
+    for dir in ["examples/base", "examples/overlays/dev"] {
+        let rendered = renderer.kustomize(&deploy().join(dir))?;
+        all.push((dir.to_owned(), objects(&rendered)?));
     }
-    for values in [&[][..], EVERYTHING] {
-        all.push((
-            format!("the chart with {values:?}"),
-            objects(&renderer.chart("default", values)?)?,
-        ));
-    }
-    let agent = renderer
-        .for_agent()
-        .chart(AGENT_NAMESPACE, AGENT_EVERYTHING)?;
-    all.push(("the agent's chart".to_owned(), objects(&agent)?));
-    Ok(all)
-}
 
-fn base(renderer: &Renderer) -> Result<Vec<Value>> {
-    objects(&renderer.kustomize(&deploy().join("kustomize/base"))?)
+    for values in [
+        &[][..],
+        &["kafka.enabled=true,persistence.enabled=false"],
+        &["persistence.ephemeral=true"],
+        EVERYTHING,
+    ] {
+        let rendered = renderer.chart("default", values)?;
+        all.push((format!("the chart with {values:?}"), objects(&rendered)?));
+    }
+
+    for values in [&[][..], AGENT_EVERYTHING] {
+        let rendered = renderer.for_agent().chart(AGENT_NAMESPACE, values)?;
+        all.push((
+            format!("the agent's chart with {values:?}"),
+            objects(&rendered)?,
+        ));
+    }
+    Ok(all)
 }
 
 /// Returns an object's `Kind/namespace/name`.
@@ -166,40 +148,22 @@ fn containers(object: &Value) -> impl Iterator<Item = &Value> {
 }
 
 #[test]
-fn every_kustomization_builds() -> Result<()> {
-    let Some(renderer) = renderer("every_kustomization_builds") else {
+fn the_charts_name_the_namespace_of_each_object_and_repeat_none() -> Result<()> {
+    let Some(renderer) = renderer("the_charts_name_the_namespace_of_each_object") else {
         return Ok(());
     };
-    let names: BTreeSet<String> = kustomizations()?
-        .iter()
-        .map(|dir| Ok(dir.strip_prefix(deploy())?.display().to_string()))
-        .collect::<Result<_>>()?;
-    let overlays = "dev ephemeral ha ingress kafka monitoring namespaces nodeport openshift release-requests services";
-    let expected = overlays
-        .split(' ')
-        .map(|name| format!("kustomize/overlays/{name}"))
-        .chain(
-            [
-                "kustomize/base",
-                "kustomize/components/namespaces/functions",
-                "examples/base",
-                "examples/overlays/dev",
-            ]
-            .map(str::to_owned),
-        );
-    let expected =
-        expected.chain(["base", "freezing"].map(|name| format!("kustomize/agent/{name}")));
-    assert_eq!(names, expected.collect());
     for (name, objects) in everything(&renderer)? {
         for object in &objects {
             let is_cluster_wide = matches!(
                 object["kind"].as_str(),
                 Some("ClusterRole" | "ClusterRoleBinding" | "Namespace" | "PriorityClass")
             );
+            let needs_namespace = !is_cluster_wide && !name.starts_with("examples");
             let has_namespace = object["metadata"]["namespace"].is_string();
-            ensure!(
-                has_namespace != is_cluster_wide,
-                "{} of {name} has no namespace",
+            assert_eq!(
+                has_namespace,
+                needs_namespace,
+                "{} of {name}",
                 identity(object)
             );
         }
@@ -210,16 +174,6 @@ fn every_kustomization_builds() -> Result<()> {
             "{name} has an object twice"
         );
     }
-    Ok(())
-}
-
-#[test]
-fn the_chart_installs_the_base() -> Result<()> {
-    let Some(renderer) = renderer("the_chart_installs_the_base") else {
-        return Ok(());
-    };
-    let installed = without_labels(objects(&renderer.chart("default", &[])?)?)?;
-    assert_same(&installed, &without_labels(base(&renderer)?)?);
     Ok(())
 }
 
@@ -261,64 +215,31 @@ fn user_ids_are_set_or_omitted() -> Result<()> {
             &renderer.helm(&arguments, &["kafka.enabled=true"])?,
         )?)
     };
-    let scratch = Scratch::new("kustomize")?;
-    let path = |name: &str| relative_path(scratch.path(), name);
-    let fields = json!({"resources": [path("overlays/kafka")?], "components": [path("components/openshift")?]});
-    write_kustomization(scratch.path(), fields)?;
-    let omitted = without_labels(objects(&renderer.kustomize(scratch.path())?)?)?;
     let openshift = "--api-versions=security.openshift.io/v1";
-    assert_same(&render(&[openshift])?, &omitted);
-    assert_same(&render(&["--set=podSecurityContext=null"])?, &omitted);
-
     // Helm reads the numbers of JSON and of values files as floats.
-    let set = render(&[
-        openshift,
-        r#"--set-json=podSecurityContext={"runAsUser":1000810000,"runAsGroup":0}"#,
-    ])?;
-    for workload in [
-        "StatefulSet/default/slimfaas",
-        "Deployment/default/slimfaas-kafka",
-    ] {
-        let context = &set[workload]["spec"]["template"]["spec"]["securityContext"];
-        let ids = json!([
-            context["runAsUser"],
-            context["runAsGroup"],
-            context["fsGroup"]
-        ]);
-        assert_eq!(ids, json!([1_000_810_000, 0, null]), "{workload}");
-    }
-    Ok(())
-}
+    let own_ids = r#"--set-json=podSecurityContext={"runAsUser":1000810000,"runAsGroup":0}"#;
 
-#[test]
-fn the_agents_chart_installs_its_kustomizations() -> Result<()> {
-    let Some(renderer) = renderer("the_agents_chart_installs_its_kustomizations") else {
-        return Ok(());
-    };
-    let scratch = Scratch::new("kustomize")?;
-    let path = |name: &str| relative_path(scratch.path(), &format!("agent/{name}"));
-    let moved = json!({"namespace": "elsewhere", "resources": [path("freezing")?], "components": [path("monitoring")?]});
-    for (namespace, values, fields) in [
+    for (flags, expected) in [
+        (&[openshift][..], json!([null, null, null])),
         (
-            AGENT_NAMESPACE,
-            &[][..],
-            json!({"resources": [path("base")?]}),
+            &["--set=podSecurityContext=null"],
+            json!([null, null, null]),
         ),
-        (
-            "elsewhere",
-            &["freezing.enabled=true,monitoring.enabled=true"][..],
-            moved,
-        ),
+        (&[openshift, own_ids], json!([1_000_810_000, 0, null])),
     ] {
-        write_kustomization(scratch.path(), fields)?;
-        let mut expected = without_labels(objects(&renderer.kustomize(scratch.path())?)?)?;
-        expected
-            .remove(&format!("Namespace//{namespace}"))
-            .context("the kustomization has no Namespace")?;
-        assert_same(
-            &without_labels(objects(&renderer.for_agent().chart(namespace, values)?)?)?,
-            &expected,
-        );
+        let rendered = render(flags)?;
+        for workload in [
+            "StatefulSet/default/slimfaas",
+            "Deployment/default/slimfaas-kafka",
+        ] {
+            let context = &rendered[workload]["spec"]["template"]["spec"]["securityContext"];
+            let ids = json!([
+                context["runAsUser"],
+                context["runAsGroup"],
+                context["fsGroup"]
+            ]);
+            assert_eq!(ids, expected, "{workload} with {flags:?}");
+        }
     }
     Ok(())
 }
@@ -378,7 +299,6 @@ fn gateways_are_labelled_for_agents_by_default() -> Result<()> {
     };
     let chart = |values: &[&str]| objects(&renderer.chart("default", values)?);
     for (objects, expected) in [
-        (base(&renderer)?, Some("true")),
         (chart(&[])?, Some("true")),
         (chart(&["ignoreAgent=null"])?, Some("true")),
         (chart(&["ignoreAgent=true"])?, None),
@@ -389,40 +309,6 @@ fn gateways_are_labelled_for_agents_by_default() -> Result<()> {
             expected
         );
     }
-    Ok(())
-}
-
-#[test]
-fn the_chart_installs_the_overlays_of_optional_features() -> Result<()> {
-    let test = "the_chart_installs_the_overlays_of_optional_features";
-    let Some(renderer) = renderer(test) else {
-        return Ok(());
-    };
-    for (name, value) in [
-        ("kafka", "kafka"),
-        ("monitoring", "monitoring"),
-        ("services", "services"),
-        ("release-requests", "releaseRequests"),
-    ] {
-        let overlay =
-            objects(&renderer.kustomize(&deploy().join("kustomize/overlays").join(name))?)?;
-        let installed = objects(&renderer.chart("default", &[&format!("{value}.enabled=true")])?)?;
-        assert_same(&without_labels(installed)?, &without_labels(overlay)?);
-    }
-    Ok(())
-}
-
-#[test]
-fn storage_is_persistent_unless_ephemeral_is_chosen() -> Result<()> {
-    let Some(renderer) = renderer("storage_is_persistent_unless_ephemeral_is_chosen") else {
-        return Ok(());
-    };
-    let base = base(&renderer)?;
-    let set = &find(&base, "StatefulSet/default/slimfaas")?["spec"];
-    assert_eq!(set["volumeClaimTemplates"][0]["metadata"]["name"], "data");
-    let overlay = objects(&renderer.kustomize(&deploy().join("kustomize/overlays/ephemeral"))?)?;
-    let installed = objects(&renderer.chart("default", &["persistence.ephemeral=true"])?)?;
-    assert_same(&without_labels(installed)?, &without_labels(overlay)?);
     Ok(())
 }
 
@@ -446,85 +332,6 @@ fn assert_same(installed: &BTreeMap<String, Value>, expected: &BTreeMap<String, 
     for (identity, object) in expected {
         assert_eq!(&installed[identity], object, "{identity}");
     }
-}
-
-/// Returns the path of a kustomization relative to `dir`, because kustomize rejects absolute paths.
-fn relative_path(dir: &Path, kustomization: &str) -> Result<String> {
-    let up = "../".repeat(dir.canonicalize()?.components().count() - 1);
-    let down = deploy()
-        .join("kustomize")
-        .join(kustomization)
-        .display()
-        .to_string();
-    Ok(format!("{up}{}", down.trim_start_matches('/')))
-}
-
-fn write_kustomization(dir: &Path, mut fields: Value) -> Result<()> {
-    fields["apiVersion"] = json!("kustomize.config.k8s.io/v1beta1");
-    fields["kind"] = json!("Kustomization");
-    fs::write(dir.join("kustomization.yaml"), fields.to_string())
-        .context("cannot write a kustomization")
-}
-
-/// Writes a kustomization for a gateway in the namespace `elsewhere`, as documented.
-fn gateway_elsewhere(dir: &Path, components: &[&str]) -> Result<()> {
-    let components = components
-        .iter()
-        .map(|name| relative_path(dir, &format!("components/{name}")));
-    let components = components.collect::<Result<Vec<_>>>()?;
-    let base = relative_path(dir, "base")?;
-    write_kustomization(
-        dir,
-        json!({"namespace": "elsewhere", "resources": [base], "components": components}),
-    )
-}
-
-#[test]
-fn another_namespace_and_all_components_together() -> Result<()> {
-    let Some(renderer) = renderer("another_namespace_and_all_components_together") else {
-        return Ok(());
-    };
-    let scratch = Scratch::new("kustomize")?;
-    gateway_elsewhere(
-        scratch.path(),
-        &["ha", "nodeport", "ingress", "ephemeral", "services"],
-    )?;
-    let objects = objects(&renderer.kustomize(scratch.path())?)?;
-    assert_eq!(objects.len(), base(&renderer)?.len() + 3);
-    for object in &objects {
-        assert_eq!(
-            object["metadata"]["namespace"],
-            "elsewhere",
-            "{}",
-            identity(object)
-        );
-    }
-    let binding = find(&objects, "RoleBinding/elsewhere/slimfaas")?;
-    let account = json!([{"kind": "ServiceAccount", "name": "slimfaas", "namespace": "elsewhere"}]);
-    assert_eq!(binding["subjects"], account);
-    assert_eq!(
-        find(&objects, "RoleBinding/elsewhere/slimfaas-services")?["subjects"],
-        account
-    );
-    let set = &find(&objects, "StatefulSet/elsewhere/slimfaas")?["spec"];
-    assert_eq!(set["replicas"], 3);
-    let kept = set["volumeClaimTemplates"].as_array().map(Vec::len);
-    let volumes: Vec<_> = set["template"]["spec"]["volumes"]
-        .as_array()
-        .into_iter()
-        .flatten()
-        .collect();
-    let names: Vec<_> = volumes.iter().map(|volume| &volume["name"]).collect();
-    assert_eq!(
-        (kept, names),
-        (None, vec![&json!("data"), &json!("admin-token")])
-    );
-    let service = &find(&objects, "Service/elsewhere/slimfaas")?["spec"];
-    assert_eq!(
-        (&service["type"], &service["ports"][0]["nodePort"]),
-        (&json!("NodePort"), &json!(30021))
-    );
-    find(&objects, "Ingress/elsewhere/slimfaas").map(drop)
 }
 
 #[test]
@@ -561,43 +368,6 @@ fn the_agents_permissions_are_exactly_these() -> Result<()> {
     Ok(())
 }
 
-#[test]
-fn a_gateway_elsewhere_has_its_permissions_in_further_namespaces() -> Result<()> {
-    let Some(renderer) = renderer("a_gateway_elsewhere_has_its_permissions_in_further_namespaces")
-    else {
-        return Ok(());
-    };
-    let scratch = Scratch::new("kustomize")?;
-    let gateway = scratch.path().join("gateway");
-    fs::create_dir(&gateway)?;
-    gateway_elsewhere(&gateway, &[])?;
-    let component = relative_path(scratch.path(), "components/namespaces")?;
-    write_kustomization(
-        scratch.path(),
-        json!({"resources": ["gateway"], "components": [component]}),
-    )?;
-    let objects = objects(&renderer.kustomize(scratch.path())?)?;
-    assert_eq!(objects.len(), base(&renderer)?.len() + 2);
-    find(&objects, "Role/functions/slimfaas-functions")?;
-    let account = json!([{"kind": "ServiceAccount", "name": "slimfaas", "namespace": "elsewhere"}]);
-    for binding in [
-        "RoleBinding/functions/slimfaas-functions",
-        "RoleBinding/elsewhere/slimfaas",
-    ] {
-        assert_eq!(find(&objects, binding)?["subjects"], account, "{binding}");
-    }
-    let set = find(&objects, "StatefulSet/elsewhere/slimfaas")?;
-    let variables: Vec<_> = containers(set)
-        .flat_map(|container| container["env"].as_array())
-        .flatten()
-        .collect();
-    assert!(
-        variables.contains(&&json!({"name": "SlimFaas__Namespaces", "value": "functions"})),
-        "{variables:?}"
-    );
-    Ok(())
-}
-
 /// Returns whether `value` contains a floating-point number, which is how YAML reads an unquoted
 /// `1e3`.
 fn has_fraction(value: &Value) -> bool {
@@ -616,7 +386,6 @@ fn names_stay_text_in_the_chart() -> Result<()> {
         return Ok(());
     };
     let values = [
-        "namespaces={2e3}",
         "ingress.enabled=true,ingress.host=*.example.com,ingress.className=3e3,ingress.tlsSecret=4e3",
         "persistence.storageClass=5e3,peerKey.existingSecret=6e3",
         "image.pullSecrets={7e3},priorityClassName=8e3,monitoring.enabled=true",
@@ -631,7 +400,7 @@ fn names_stay_text_in_the_chart() -> Result<()> {
         ingress["tls"],
         json!([{"hosts": ["*.example.com"], "secretName": "4e3"}])
     );
-    find(&objects, "RoleBinding/2e3/slimfaas-1e3").map(drop)
+    Ok(())
 }
 
 #[test]
@@ -653,19 +422,14 @@ fn the_chart_routes_function_hosts_and_reserves_its_own() -> Result<()> {
         return Ok(());
     };
     let values = [
-        "functionDomains={apps.example},functionHosts={apps.example},namespaces={team}",
+        "functionDomains={apps.example},functionHosts={apps.example}",
         "ingress.enabled=true,ingress.host=faas.apps.example,ingress.tlsSecret=certificate",
         "httpRoute.enabled=true,httpRoute.host=api.example,httpRoute.parentRefs[0].name=public",
         "extraEnv[0].name=SlimFaas__AllowedHosts,extraEnv[0].value=old.example",
     ];
     let objects = objects(&renderer.chart("default", &values)?)?;
     let ingress = &find(&objects, "Ingress/default/slimfaas")?["spec"];
-    let hosts = json!([
-        "faas.apps.example",
-        "*.apps.example",
-        "*.team.apps.example",
-        "apps.example"
-    ]);
+    let hosts = json!(["faas.apps.example", "*.apps.example", "apps.example"]);
     assert_eq!(
         ingress["rules"]
             .as_array()
@@ -788,7 +552,7 @@ fn every_option_is_in_the_reference() -> Result<()> {
         .filter(|name| !known.contains(name.as_str()))
         .collect();
     assert_eq!(unknown, [""; 0]);
-    assert!(used.contains("SlimFaas__Namespaces"), "{used:?}");
+    assert!(used.contains("SlimFaas__ProxyNamespaces"), "{used:?}");
     Ok(())
 }
 
@@ -881,7 +645,6 @@ fn permissions_are_exactly_these() -> Result<()> {
     let optional = json!({"slimfaas-services": services, "slimfaas-resize": resize});
     let own = Value::from([&everywhere[..], &local[..], &key[..]].concat());
     let with_own_key = Value::from([&everywhere[..], &local[..]].concat());
-    let mut others = 0;
     for (name, objects) in everything(&renderer)? {
         if find(&objects, "DaemonSet/slimfaas-agents/slimfaas-agent").is_ok() {
             continue;
@@ -899,12 +662,10 @@ fn permissions_are_exactly_these() -> Result<()> {
                 assert_eq!(&role["rules"], rules, "{name}");
                 continue;
             }
-            let is_own = role["metadata"]["namespace"] == "default";
-            others += usize::from(!is_own);
-            let expected = match is_own {
-                true if name.contains("peerKey.existingSecret=mine") => &with_own_key,
-                true => &own,
-                false => &Value::from(&everywhere[..]),
+            let expected = if name.contains("peerKey.existingSecret=mine") {
+                &with_own_key
+            } else {
+                &own
             };
             assert_eq!(&role["rules"], expected, "{} of {name}", identity(role));
         }
@@ -925,8 +686,6 @@ fn permissions_are_exactly_these() -> Result<()> {
             .with_context(|| name.clone())?;
         }
     }
-    // The component by itself and in its overlay, and two namespaces of the chart.
-    assert_eq!(others, 4);
     Ok(())
 }
 
@@ -936,7 +695,10 @@ fn a_slow_start_restarts_neither_gateways_nor_agents() -> Result<()> {
         return Ok(());
     };
     for (objects, workload) in [
-        (base(&renderer)?, "StatefulSet/default/slimfaas"),
+        (
+            objects(&renderer.chart("default", &[])?)?,
+            "StatefulSet/default/slimfaas",
+        ),
         (
             objects(&renderer.for_agent().chart(AGENT_NAMESPACE, &[])?)?,
             "DaemonSet/slimfaas-agents/slimfaas-agent",
@@ -1016,13 +778,19 @@ fn the_chart_rejects_invalid_values() -> Result<()> {
             "service.type=NodePort,service.nodePort=70000",
             "at '/service/nodePort'",
         ),
-        ("namespaces={Not-A-Name}", "at '/namespaces/0'"),
+        ("replicas=auto", "at '/replicas'"),
+        ("persistence.enabled=auto", "at '/persistence/enabled'"),
+        (
+            "persistence.enabled=false,persistence.ephemeral=true",
+            "only one of them",
+        ),
+        ("image.tag=0.1.0@sha256:short", "at '/image/tag'"),
+        ("namespaces={shop}", "'namespaces' not allowed"),
         ("namespaceLabel=previews", "at '/namespaceLabel'"),
         (
-            "extraEnv[0].name=SlimFaas__Namespaces,extraEnv[0].value=shop",
+            "extraEnv[0].name=SlimFaas__NamespaceLabel,extraEnv[0].value=a=b",
             "node agents would not see",
         ),
-        ("namespaces={default}", "is the gateway's own namespace"),
         (
             "ingress.paths[0].path=function,ingress.paths[0].pathType=Prefix",
             "at '/ingress/paths/0/path'",
@@ -1060,7 +828,14 @@ fn the_chart_rejects_invalid_values() -> Result<()> {
             "would delete",
         ),
         ("namespaceLabel=team=a", "needs clusterWide"),
-        ("clusterWide=true,ingress.enabled=true", "ProxyNamespaces"),
+        (
+            "clusterWide=true,ingress.enabled=true",
+            "set ingress.controllerNamespace",
+        ),
+        (
+            "ingress.controllerNamespace=a,extraEnv[0].name=SlimFaas__ProxyNamespaces,extraEnv[0].value=b",
+            "remove one of them",
+        ),
     ] {
         let refused = renderer
             .chart("default", &[values])
@@ -1168,9 +943,8 @@ fn alerts_in(rules: &Value) -> Result<Vec<Value>> {
 
 /// The queries of the Grafana dashboard, with values in place of Grafana's own variables.
 fn dashboard_queries() -> Result<Vec<String>> {
-    let dashboard: Value = serde_json::from_str(&fs::read_to_string(
-        deploy().join("monitoring/dashboard.json"),
-    )?)?;
+    let dashboard: Value =
+        serde_json::from_str(&fs::read_to_string(monitoring().join("dashboard.json"))?)?;
     let panels = dashboard["panels"]
         .as_array()
         .context("dashboard.json has panels")?;
@@ -1258,24 +1032,19 @@ fn the_default_alerts_are_exactly_these() -> Result<()> {
 }
 
 #[test]
-fn the_chart_installs_the_component_of_optional_alerts() -> Result<()> {
-    let Some(renderer) = renderer("the_chart_installs_the_component_of_optional_alerts") else {
+fn the_chart_installs_all_alerts_on_request() -> Result<()> {
+    let Some(renderer) = renderer("the_chart_installs_all_alerts_on_request") else {
         return Ok(());
     };
-    let scratch = Scratch::new("kustomize")?;
-    let overlay = relative_path(scratch.path(), "overlays/monitoring")?;
-    let component = relative_path(scratch.path(), "../monitoring/optional")?;
-    write_kustomization(
-        scratch.path(),
-        json!({"resources": [overlay], "components": [component]}),
-    )?;
-    let expected = objects(&renderer.kustomize(scratch.path())?)?;
-
     let values = ["monitoring.enabled=true,monitoring.optionalAlerts=true"];
-    let installed = objects(&renderer.chart("default", &values)?)?;
+    let rendered = objects(&renderer.chart("default", &values)?)?;
 
-    find(&installed, "PrometheusRule/default/slimfaas-optional")?;
-    assert_same(&without_labels(installed)?, &without_labels(expected)?);
+    let mut installed = Vec::new();
+    for name in ["slimfaas", "slimfaas-optional"] {
+        let rule = find(&rendered, &format!("PrometheusRule/default/{name}"))?;
+        installed.extend(alerts_in(&rule["spec"])?);
+    }
+    assert_eq!(installed, alerts()?);
     Ok(())
 }
 

@@ -5,7 +5,7 @@
 #   fibonacci1  one request at a time
 #   fibonacci2  after fibonacci1 and mysql
 #   fibonacci3  two replicas at once; subscribes to events
-#   fibonacci4  private: only for other pods
+#   fibonacci4  private: only for other pods, apart from one public event
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: fibonacci1}
@@ -122,6 +122,7 @@ spec:
         SlimFaas/Function: "true"
         SlimFaas/TimeoutSecondBeforeSetReplicasMin: "30"
         SlimFaas/DefaultVisibility: Private
+        SlimFaas/SubscribeEvents: "Public:fibo-public"
     spec:
       automountServiceAccountToken: false
       containers:

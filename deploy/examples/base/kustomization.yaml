@@ -1,7 +1,6 @@
-# Functions to try SlimFaas with, in the namespace of the gateway.
+# Functions to try SlimFaas with. Apply them to the gateway's namespace, or to one that it serves.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
-namespace: default
 resources:
   - fibonacci.yaml
   - mysql.yaml

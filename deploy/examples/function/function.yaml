@@ -1,11 +1,4 @@
 # An HTTP server that one annotation turns into a function.
-apiVersion: v1
-kind: Namespace
-metadata:
-  name: demo
-  # The gateway serves the functions of namespaces with this label.
-  labels: {slimfaas.io/served-by: default}
----
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: math}

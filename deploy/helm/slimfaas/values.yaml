@@ -1,28 +1,25 @@
 # README.md explains each value; values.schema.json rejects unknown ones.
 
 # true: any namespace can opt in, and an agent runs on each node. This needs Kubernetes 1.30 and a cluster administrator.
-# false: the gateway serves its own namespace, without cluster-wide permissions or agents, like deploy/kustomize/base.
+# false: the gateway serves its own namespace, without cluster-wide permissions or agents.
 clusterWide: true
 
 # The values of the node agents (charts/slimfaas-agent/values.yaml). Add `enabled: false` if the cluster has agents already.
 agent:
   namespace: slimfaas-agents
 
-# A number, or null if an autoscaler sets it. auto: 2, so that a wake needs no single node, or 3 with a store, which needs a
-# majority. With `clusterWide: false`, auto is 1.
-replicas: auto
+# The number of gateways, or null if an autoscaler sets it. Three keep the store available while one is down. Without a store, two
+# are enough.
+replicas: 3
 
 image:
   repository: slimfaas
-  # Empty: the chart's appVersion.
+  # Empty: the chart's appVersion. To pin the image, append its digest, as in 0.1.0@sha256:….
   tag: ""
   # Empty: the Kubernetes default.
   pullPolicy: ""
   # Names of Secrets.
   pullSecrets: []
-
-# Further namespaces whose functions are served, as /function/{name}.{namespace}/…. They must exist.
-namespaces: []
 
 # With `clusterWide`, the label by which namespaces join. The annotation SlimFaas/Group on a Namespace implies this default,
 # so only a second installation needs another value (docs/operations/namespaces.md).
@@ -78,28 +75,34 @@ service:
   annotations: {}
 
 # With a ClusterIP Service, `ingress` and `httpRoute` set SlimFaas__TrustedProxies to the private networks, unless `extraEnv` sets it
-# (docs/operations/kubernetes.md#behind-an-ingress). With `clusterWide`, also name the controller's namespace in
-# SlimFaas__ProxyNamespaces.
+# (docs/operations/kubernetes.md#behind-an-ingress).
 ingress:
   enabled: false
+  # The namespace of the ingress controller's pods, whose X-Forwarded-For the gateway then trusts. Required with `clusterWide`.
+  controllerNamespace: ""
   # Empty: the cluster's default class.
   className: ""
   annotations: {}
   host: slimfaas.example.com
   # Name of a Secret with a certificate; empty: no TLS.
   tlsSecret: ""
-  # Client routes only: /metrics, /health and /ready are not exposed. With `clusterWide`, the status and wake routes cover only
-  # the gateway's namespace, and public functions that the caller names.
+  # Client routes only: /metrics, /health and /ready are not exposed. Events and jobs are reachable only if they are declared
+  # public. With `clusterWide`, the status and wake routes cover only the gateway's namespace, and public functions that the caller
+  # names.
   paths:
     - {path: /function, pathType: Prefix}
     - {path: /async-function, pathType: Prefix}
     - {path: /async-calls, pathType: Prefix}
+    - {path: /publish-event, pathType: Prefix}
+    - {path: /events, pathType: Exact}
+    # Some controllers match a prefix by characters. Without the slash, they would also route /jobs/status, which lists private jobs.
+    - {path: /job/, pathType: Prefix}
     - {path: /wake-function, pathType: Prefix}
     - {path: /wake-functions, pathType: Exact}
     - {path: /status-function, pathType: Prefix}
     - {path: /status-functions, pathType: Exact}
 
-# Routes of the Gateway API, instead of an Ingress. They use `ingress.paths` too.
+# Routes of the Gateway API, instead of an Ingress. They use `ingress.controllerNamespace` and `ingress.paths` too.
 httpRoute:
   enabled: false
   # The Gateways to attach to, as in an HTTPRoute.
@@ -109,10 +112,9 @@ httpRoute:
 # The store, which queued calls, stored events, jobs and the API document need. Sleep does not. To change the storage of an
 # installation, see docs/reference/kubernetes.md#change-the-storage.
 persistence:
-  # true: a volume claim for each gateway. false: no store, so the gateway accepts no call that it could lose.
-  # auto: true with `clusterWide: false`, or if `storageClass` is set.
-  enabled: auto
-  # true: a store in an emptyDir, unless `enabled` is true. Its queued calls are lost with the last pod.
+  # false: no store and no volumes, for a team that only wants sleep. The routes that need the store then answer 503.
+  enabled: true
+  # true: the store is in an emptyDir instead of a volume claim. Its queued calls are lost with the last pod.
   ephemeral: false
   size: 2Gi
   # Empty: the cluster's default class.

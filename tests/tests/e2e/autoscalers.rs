@@ -74,7 +74,7 @@ pub(super) fn example(fixture: &Fixture, example: &str, name: &str) -> Result<St
         .find(|manifest| manifest.contains(&format!("{{name: {example}}}")));
     let manifest = manifest.with_context(|| format!("no example for {example}"))?;
     Ok(manifest.replace(example, name).replace(
-        "slimfaas.default",
+        "slimfaas.slimfaas",
         &format!("slimfaas.{}", fixture.namespace),
     ))
 }

@@ -8,7 +8,6 @@ use anyhow::{Context, Result};
 use serde_json::{Value, json};
 use slimfaas_tests::http1::{Answer, Connection};
 use slimfaas_tests::manifests::Renderer;
-use slimfaas_tests::process::Scratch;
 use slimfaas_tests::report;
 
 use super::agents::Agents;
@@ -23,6 +22,8 @@ metadata: {name: cpu}
 spec: {limits: [{type: Container, defaultRequest: {cpu: 25m}}]}
 ";
 
+const DEV_IMAGE: &str = "image.tag=dev,image.pullPolicy=Never";
+
 /// A namespace with a gateway. Dropping the fixture deletes the namespace.
 pub(super) struct Fixture {
     pub(super) cluster: Cluster,
@@ -34,7 +35,7 @@ pub(super) struct Fixture {
     agents: Option<Agents>,
 }
 
-/// Settings in which a test's installation differs from `deploy/kustomize/overlays/dev`.
+/// Settings in which a test's installation differs from the chart with `clusterWide=false`.
 pub(super) struct Install<'a> {
     pub(super) replicas: u32,
     pub(super) env: &'a [(&'a str, &'a str)],
@@ -115,9 +116,9 @@ impl Fixture {
         self.wait_serving(install.replicas)
     }
 
-    /// Like [`Self::with_gateway`], from the Helm chart with these further values.
+    /// Like [`Self::with_gateway`], as a Helm release with these further values.
     pub(super) fn with_chart(self, replicas: u32, values: &str) -> Result<Self> {
-        let values = format!("image.tag=dev,image.pullPolicy=Never,replicas={replicas},{values}");
+        let values = format!("{DEV_IMAGE},replicas={replicas},{values}");
         Renderer::find()?.install(&self.namespace, &[&values])?;
         self.wait_serving(replicas)
     }
@@ -142,55 +143,24 @@ impl Fixture {
         Ok(SocketAddr::new(ip.parse()?, port))
     }
 
-    /// Renders the manifests of `deploy/` with the test's settings.
+    /// Renders the chart with the test's settings.
     fn render(&self, install: &Install<'_>) -> Result<String> {
-        let root = repository();
-        let scratch = Scratch::new("kustomize")?;
-        let base = root.join("deploy/kustomize/overlays/dev");
-        let env: Vec<Value> = install
+        let env: Value = install
             .env
             .iter()
             .map(|(name, value)| json!({"name": name, "value": value}))
             .collect();
-        let mut patch =
-            vec![json!({"op": "replace", "path": "/spec/replicas", "value": install.replicas})];
-        patch.extend(
-            env.into_iter().map(
-                |variable| json!({"op": "add", "path": "/spec/template/spec/containers/0/env/-", "value": variable}),
-            ),
-        );
-        if self.agents.is_some() {
+        let env = format!("--set-json=extraEnv={env}");
+        let arguments = ["template", "slimfaas", "--namespace", &self.namespace, &env];
+
+        let own = format!("{DEV_IMAGE},replicas={}", install.replicas);
+        let agents = if self.agents.is_some() {
             // One gateway per node, however the pods of other tests load the nodes.
-            let path = "/spec/template/spec/topologySpreadConstraints/0/whenUnsatisfiable";
-            patch.push(json!({"op": "replace", "path": path, "value": "DoNotSchedule"}));
-        }
-        let mut kustomization = json!({
-            "apiVersion": "kustomize.config.k8s.io/v1beta1", "kind": "Kustomization",
-            "namespace": self.namespace,
-            "resources": [pathdiff(&base, scratch.path())?],
-            "patches": [{"target": {"kind": "StatefulSet", "name": "slimfaas"}, "patch": serde_json::to_string(&patch)?}],
-        });
-        if self.agents.is_none() {
-            let patch = json!([{"op": "remove", "path": "/metadata/labels/slimfaas.io~1gateway"}]);
-            let patches = kustomization["patches"].as_array_mut().context("a list")?;
-            patches.push(json!({"target": {"kind": "ServiceAccount"}, "patch": patch.to_string()}));
-        }
-        for (name, value) in install.env {
-            if *name == "SlimFaas__Namespaces" {
-                let path = "/metadata/annotations/slimfaas.io~1namespaces";
-                let patch = json!([{"op": "replace", "path": path, "value": value}]);
-                let target = json!({"kind": "ServiceAccount", "name": "slimfaas"});
-                let patches = kustomization["patches"].as_array_mut().context("a list")?;
-                patches.push(json!({"target": target, "patch": patch.to_string()}));
-            }
-        }
-        std::fs::write(
-            scratch.path().join("kustomization.yaml"),
-            kustomization.to_string(),
-        )?;
-        let dir = scratch.path().to_str().context("the path is not UTF-8")?;
-        self.cluster
-            .kubectl(&["kustomize", "--load-restrictor=LoadRestrictionsNone", dir])
+            "spread.nodes=DoNotSchedule"
+        } else {
+            "ignoreAgent=true"
+        };
+        Renderer::find()?.helm(&arguments, &[&own, agents])
     }
 
     pub(super) fn apply(&self, yaml: &str) -> Result<()> {
@@ -347,16 +317,4 @@ pub(super) fn repository() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .parent()
         .expect("the package is in the repository")
-}
-
-/// Returns `path` relative to `dir`, because kustomize rejects absolute paths.
-fn pathdiff(path: &Path, dir: &Path) -> Result<String> {
-    let (path, dir) = (path.canonicalize()?, dir.canonicalize()?);
-    let up = dir.components().count() - 1;
-    let down = path.strip_prefix("/")?;
-    Ok(Path::new(&"../".repeat(up))
-        .join(down)
-        .to_str()
-        .context("the path is not UTF-8")?
-        .to_owned())
 }

@@ -3,6 +3,7 @@
 
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
+use slimfaas_tests::manifests::Renderer;
 use slimfaas_tests::tools;
 
 use super::cluster::{TIMEOUT, wait};
@@ -36,10 +37,14 @@ fn a_record_starts_a_function_that_publishes_an_event() -> Result<()> {
     let read = |path: &str| {
         std::fs::read_to_string(repository().join(path)).with_context(|| path.to_owned())
     };
-    let connector = read("deploy/kustomize/components/kafka/kafka.yaml")?;
-    let connector = connector
-        .replace("slimfaas-kafka:0.1.0", "slimfaas-kafka:dev")
-        .replace(", namespace: default", "");
+    let arguments = [
+        "template",
+        "--show-only=templates/kafka.yaml",
+        "--namespace",
+        &fixture.namespace,
+    ];
+    let connector =
+        Renderer::find()?.helm(&arguments, &["kafka.enabled=true,kafka.image.tag=dev"])?;
     let example = read("deploy/examples/kafka.yaml")?
         .replace("slimfaas-example:0.1.0", "slimfaas-example:dev");
     fixture.apply(&example)?;

@@ -2,7 +2,6 @@
 //! a release.
 
 use std::fs;
-use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
@@ -24,21 +23,22 @@ const VALUES: &[&[&str]] = &[
         "service.type=NodePort,service.nodePort=30021,ingress.enabled=true,ingress.tlsSecret=certificate",
     ],
     &["persistence.storageClass=fast,peerKey.existingSecret=mine"],
-    &["monitoring.enabled=true"],
+    &["persistence.enabled=false"],
     &[
-        "extraEnv[0].name=SlimFaas__Log__Format,extraEnv[0].value=json",
-        "namespaces={functions}",
+        "persistence.ephemeral=true,kafka.enabled=true,services.enabled=true,releaseRequests.enabled=true",
     ],
+    &["monitoring.enabled=true"],
+    &["extraEnv[0].name=SlimFaas__Log__Format,extraEnv[0].value=json"],
     &[
         "resources.limits.cpu=2,tolerations[0].operator=Exists,nodeSelector.a=b,podLabels.a=b,disruptionBudget.enabled=false",
     ],
 ];
 
-/// Two namespaces that replace `default` and `functions` of the manifests. Dropping deletes them.
+/// Two namespaces, of which `own` replaces those of the manifests. Dropping deletes them.
 struct Namespaces {
     cluster: Cluster,
     own: String,
-    functions: String,
+    other: String,
 }
 
 impl Namespaces {
@@ -57,10 +57,10 @@ impl Namespaces {
         let own = format!("e2e-{test}-{}", std::process::id());
         let namespaces = Self {
             cluster,
-            functions: format!("{own}-functions"),
+            other: format!("{own}-other"),
             own,
         };
-        for name in [&namespaces.own, &namespaces.functions] {
+        for name in [&namespaces.own, &namespaces.other] {
             namespaces.cluster.kubectl(&["create", "namespace", name])?;
         }
         // Pods are rejected until a controller has created the ServiceAccount.
@@ -87,10 +87,8 @@ impl Namespaces {
     }
 
     fn rename(&self, namespace: &mut Value) {
-        match namespace.as_str() {
-            Some("default" | "slimfaas-agents") => *namespace = json!(self.own),
-            Some("functions") => *namespace = json!(self.functions),
-            _ => {}
+        if namespace.is_string() {
+            *namespace = json!(self.own);
         }
     }
 
@@ -114,6 +112,8 @@ impl Namespaces {
             "--dry-run=server",
             // Server-side apply rejects unknown fields. kubectl would take seconds to find them.
             "--validate=false",
+            "--namespace",
+            &self.own,
             "--filename",
             file,
         ];
@@ -137,7 +137,7 @@ impl Drop for Namespaces {
             "delete",
             "namespace",
             &self.own,
-            &self.functions,
+            &self.other,
             "--wait=false",
         ]);
         if let Err(error) = deleted {
@@ -147,25 +147,12 @@ impl Drop for Namespaces {
 }
 
 #[test]
-fn the_api_server_accepts_every_kustomization() -> Result<()> {
-    let Some((namespaces, renderer)) = Namespaces::create("kustomizations")? else {
+fn the_api_server_accepts_the_examples() -> Result<()> {
+    let Some((namespaces, renderer)) = Namespaces::create("examples")? else {
         return Ok(());
     };
-    let mut dirs: Vec<PathBuf> = Vec::new();
-    for overlays in ["kustomize/overlays", "examples/overlays"] {
-        let listed = fs::read_dir(deploy().join(overlays))?;
-        dirs.extend(
-            listed
-                .map(|entry| entry.map(|entry| entry.path()))
-                .collect::<Result<Vec<_>, _>>()?,
-        );
-    }
-    dirs.extend(
-        ["kustomize/base", "kustomize/agent/base", "examples/base"].map(|dir| deploy().join(dir)),
-    );
-    assert!(dirs.len() >= 12, "{dirs:?}");
-    for dir in dirs {
-        namespaces.dry_run(&dir.display().to_string(), &renderer.kustomize(&dir)?)?;
+    for dir in ["examples/base", "examples/overlays/dev"] {
+        namespaces.dry_run(dir, &renderer.kustomize(&deploy().join(dir))?)?;
     }
     Ok(())
 }
@@ -193,7 +180,7 @@ fn the_gateways_pod_is_allowed_where_pods_are_restricted() -> Result<()> {
     namespaces
         .cluster
         .kubectl(&["label", "namespace", &namespaces.own, enforce])?;
-    let all = objects(&renderer.kustomize(&deploy().join("kustomize/base"))?)?;
+    let all = objects(&renderer.chart("default", &[])?)?;
     let set = all
         .iter()
         .find(|object| object["kind"] == "StatefulSet")
@@ -266,8 +253,16 @@ fn helm_3_and_4_upgrade_a_release_that_was_scaled_by_hand() -> Result<()> {
     let Namespaces {
         cluster,
         own,
-        functions,
+        other,
     } = &namespaces;
+    let install = |version: &Renderer, namespace: &str, values: &[&str]| {
+        // The hooks would wait for a node.
+        let arguments = ["upgrade", "--install", "--no-hooks", "slimfaas"];
+        version.helm(
+            &[&arguments[..], &["--namespace", namespace]].concat(),
+            values,
+        )
+    };
     let scale = |name: &str| {
         cluster.kubectl(&[
             "scale",
@@ -284,29 +279,29 @@ fn helm_3_and_4_upgrade_a_release_that_was_scaled_by_hand() -> Result<()> {
     };
 
     // Helm 4 keeps client-side apply for a release of Helm 3.
-    helm3.install(own, &values)?;
+    install(&helm3, own, &values)?;
     for version in [&helm3, &helm4] {
         scale(own)?;
-        version.install(own, &values)?;
+        install(version, own, &values)?;
         assert_eq!(replicas(own)?, 1, "{version:?}");
     }
 
     // With server-side apply, both documented remedies for the conflict work.
-    helm4.install(functions, &values)?;
-    scale(functions)?;
+    install(&helm4, other, &values)?;
+    scale(other)?;
     helm4.helm(
         &[
             "upgrade",
             "slimfaas",
             "--force-conflicts",
             "--namespace",
-            functions,
+            other,
         ],
         &values,
     )?;
-    assert_eq!(replicas(functions)?, 1);
-    scale(functions)?;
-    helm4.install(functions, &[values[0], "replicas=null"])?;
-    assert_eq!(replicas(functions)?, 0);
+    assert_eq!(replicas(other)?, 1);
+    scale(other)?;
+    install(&helm4, other, &[values[0], "replicas=null"])?;
+    assert_eq!(replicas(other)?, 0);
     Ok(())
 }

@@ -53,25 +53,28 @@ fn gateways_of_a_dotnet_manifest_form_one_store() -> Result<()> {
         );
     }
     assert_eq!(fixture.call("/function/fibonacci/hello/x")?.status, 200);
-    assert_eq!(
-        fixture.call("/job/report")?.status,
-        200,
+    assert!(
+        fixture.call("/jobs/status")?.text().contains("report"),
         "the ConfigMap's jobs are known"
     );
     Ok(())
 }
 
-/// The Role of `deploy/`, and its binding.
+/// The Role that the migration guide names, and its binding.
 fn role(namespace: &str) -> Result<String> {
     let mut items = objects(&std::fs::read_to_string(
-        deploy().join("kustomize/base/rbac.yaml"),
+        deploy().join("manifests/slimfaas.yaml"),
     )?)?;
-    items.retain(|object| object["kind"] != "ServiceAccount");
-    for binding in items
-        .iter_mut()
-        .filter(|object| object["kind"] == "RoleBinding")
-    {
-        binding["subjects"][0]["namespace"] = json!(namespace);
+    items.retain(|object| {
+        let is_role = object["kind"] == "Role" || object["kind"] == "RoleBinding";
+        is_role && object["metadata"]["name"] == "slimfaas"
+    });
+
+    for object in &mut items {
+        object["metadata"]["namespace"] = json!(namespace);
+        if object["kind"] == "RoleBinding" {
+            object["subjects"][0]["namespace"] = json!(namespace);
+        }
     }
     Ok(json!({"apiVersion": "v1", "kind": "List", "items": items}).to_string())
 }

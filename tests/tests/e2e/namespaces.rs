@@ -10,6 +10,7 @@ use slimfaas_tests::{http1, report, tools};
 use super::cluster::{ClusterAccess, TIMEOUT, wait};
 use super::fixture::{Fixture, Install};
 use super::functions::{FUNCTION, Workload};
+use super::labelled_release::{LABEL_KEY, LabelledRelease};
 use super::load::Load;
 
 /// Environment variable with the number of namespaces that come and go.
@@ -19,12 +20,14 @@ const PREVIEWS_DEFAULT: usize = 6;
 const PREVIEWS_AT_ONCE: usize = 3;
 
 const GATEWAYS: u32 = 2;
-const LABEL_KEY: &str = "slimfaas.io/served-by";
 const IDLE: (&str, &str) = ("SlimFaas/TimeoutSecondBeforeSetReplicasMin", "2");
 const STAYS_UP: (&str, &str) = ("SlimFaas/ReplicasMin", "1");
 
 /// Gateways that serve the namespaces with a label.
-struct LabelInstallation(Fixture);
+struct LabelInstallation {
+    release: LabelledRelease,
+    gateway: Fixture,
+}
 
 impl LabelInstallation {
     /// Returns `None` if the test is skipped.
@@ -33,35 +36,19 @@ impl LabelInstallation {
             return Ok(None);
         };
 
-        let label = format!("{LABEL_KEY}={}", fixture.namespace);
-        let values = format!(
-            "clusterWide=true,persistence.enabled=true,\
-             agent.enabled=false,ignoreAgent=true,namespaceLabel={label}"
-        );
-        Ok(Some(Self(fixture.with_chart(replicas, &values)?)))
-    }
-
-    fn join(&self, other: &Fixture) -> Result<()> {
-        let label = format!("{LABEL_KEY}={}", self.0.namespace);
-        other.kubectl(&["label", "namespace", &other.namespace, &label])?;
-        Ok(())
+        let release = LabelledRelease::of(&fixture);
+        let values = format!("{},ignoreAgent=true", release.values());
+        let gateway = fixture.with_chart(replicas, &values)?;
+        Ok(Some(Self { release, gateway }))
     }
 
     /// Runs kubectl in `other` with the gateway's permissions.
     fn kubectl_as_gateway(&self, other: &Fixture, arguments: &[&str]) -> Result<String> {
-        let account = format!("--as=system:serviceaccount:{}:slimfaas", self.0.namespace);
+        let account = format!(
+            "--as=system:serviceaccount:{}:slimfaas",
+            self.gateway.namespace
+        );
         other.kubectl(&[&[account.as_str()], arguments].concat())
-    }
-}
-
-impl Drop for LabelInstallation {
-    /// Removes the objects that are in no namespace.
-    fn drop(&mut self) {
-        let uninstalled = Renderer::find()
-            .and_then(|chart| chart.uninstall_with(&self.0.namespace, &["--no-hooks"]));
-        if let Err(error) = uninstalled {
-            report::line(format_args!("{error:#}"));
-        }
     }
 }
 
@@ -161,7 +148,7 @@ fn the_plugin_finds_the_installation_of_an_applications_namespace() -> Result<()
     let second = create_namespace("plugin-second")?.with_gateway(&Install::default())?;
 
     // The gateway's own function has the same name, and no pod that has a log.
-    let gateway = &installation.0;
+    let gateway = &installation.gateway;
     gateway.apply(&function(&[FUNCTION, ("SlimFaas/Paused", "Stopped")], 0))?;
     gateway.wait_known("app")?;
 
@@ -172,7 +159,7 @@ fn the_plugin_finds_the_installation_of_an_applications_namespace() -> Result<()
     ensure!(unserved.contains("do not serve"), "{unserved}");
 
     shop.apply(&function(&[FUNCTION, STAYS_UP], 1))?;
-    installation.join(&shop)?;
+    installation.release.join(&shop)?;
     let role = format!("--clusterrole=slimfaas-logs.{}", gateway.namespace);
     let account = format!("--serviceaccount={}:slimfaas", gateway.namespace);
     shop.kubectl(&["create", "rolebinding", "slimfaas-logs", &role, &account])?;
@@ -218,7 +205,7 @@ fn a_bystander_loses_no_call_while_namespaces_come_and_go() -> Result<()> {
     let Some(installation) = LabelInstallation::install("previews", GATEWAYS)? else {
         return Ok(());
     };
-    let gateway = &installation.0;
+    let gateway = &installation.gateway;
     let previews = match std::env::var(PREVIEWS) {
         Ok(count) => count.parse().context(PREVIEWS)?,
         Err(_unset) => PREVIEWS_DEFAULT,
@@ -226,7 +213,7 @@ fn a_bystander_loses_no_call_while_namespaces_come_and_go() -> Result<()> {
 
     let bystander = create_namespace("previews-bystander")?;
     bystander.apply(&function(&[FUNCTION, STAYS_UP], 1))?;
-    installation.join(&bystander)?;
+    installation.release.join(&bystander)?;
     wait_status(gateway, &bystander, 200)?;
 
     let path = format!("/function/app.{}", bystander.namespace).leak();
@@ -254,7 +241,7 @@ fn a_bystander_loses_no_call_while_namespaces_come_and_go() -> Result<()> {
 
 /// Restarts the gateways until all previews have ended. Returns the number of rollouts.
 fn churn_during_restarts(installation: &LabelInstallation, previews: usize) -> Result<usize> {
-    let gateway = &installation.0;
+    let gateway = &installation.gateway;
     let run_previews = |first: usize| {
         let mut numbers = (first..previews).step_by(PREVIEWS_AT_ONCE);
         numbers.try_for_each(|number| run_preview(installation, number))
@@ -280,9 +267,9 @@ fn churn_during_restarts(installation: &LabelInstallation, previews: usize) -> R
 }
 
 fn run_preview(installation: &LabelInstallation, number: usize) -> Result<()> {
-    let gateway = &installation.0;
+    let gateway = &installation.gateway;
     let preview = create_namespace(&format!("previews-{number}"))?;
-    installation.join(&preview)?;
+    installation.release.join(&preview)?;
     preview.apply(&function(&[FUNCTION], 0))?;
     wait_status(gateway, &preview, 200)?;
 
@@ -299,20 +286,20 @@ fn a_namespace_is_left_alone_until_it_joins_and_is_restored_when_it_leaves() -> 
     let Some(installation) = LabelInstallation::install("label", 1)? else {
         return Ok(());
     };
-    let gateway = &installation.0;
+    let gateway = &installation.gateway;
     let team = create_namespace("label-team")?;
     let witness = create_namespace("label-witness")?;
 
     // The gateway has seen the first workload once it has put a later one to sleep.
     team.apply(&function(&[FUNCTION, IDLE], 1))?;
     witness.apply(&function(&[FUNCTION, IDLE], 1))?;
-    installation.join(&witness)?;
+    installation.release.join(&witness)?;
     witness.wait_replicas("Deployment", "app", 0, TIMEOUT)?;
     assert_eq!(team.replicas("Deployment", "app")?, 1);
     assert_eq!(call(gateway, &team)?, 404);
     check_gateway_is_confined(&installation, &team)?;
 
-    installation.join(&team)?;
+    installation.release.join(&team)?;
     team.wait_replicas("Deployment", "app", 0, TIMEOUT)?;
     check_slices_follow_the_label(&installation, &team)?;
     team.wait_replicas("Deployment", "app", 1, TIMEOUT)?;
@@ -338,12 +325,18 @@ fn check_gateway_is_confined(installation: &LabelInstallation, other: &Fixture) 
     const STOP: &str = r#"--patch={"spec": {"replicas": 0}}"#;
 
     // `kubectl patch` reads the object first, which the gateway does not need to.
-    let account = format!("--serviceaccount={}:slimfaas", installation.0.namespace);
+    let account = format!(
+        "--serviceaccount={}:slimfaas",
+        installation.gateway.namespace
+    );
     let resources = "--resource=cronjobs,deployments,deployments/scale";
     other.kubectl(&["create", "role", "reader", "--verb=get", resources])?;
     other.kubectl(&["create", "rolebinding", "reader", "--role=reader", &account])?;
     // A consent to Jobs has no effect without the label.
-    let jobs = format!("--clusterrole=slimfaas-jobs.{}", installation.0.namespace);
+    let jobs = format!(
+        "--clusterrole=slimfaas-jobs.{}",
+        installation.gateway.namespace
+    );
     other.kubectl(&["create", "rolebinding", "jobs", &jobs, &account])?;
     other.apply(&cron_job("paused"))?;
     other.kubectl(&["patch", "cronjob/paused", "--type=merge", SUSPEND])?;
@@ -471,7 +464,7 @@ spec: {ports: [{port: 80}]}
     wait("the Service wakes the function", TIMEOUT, || {
         Ok((http1::get(service, "/hello/x")?.status == 200).then_some(()))
     })
-    .with_context(|| installation.0.logs())?;
+    .with_context(|| installation.gateway.logs())?;
     team.wait_replicas("Deployment", "app", 0, TIMEOUT)?;
 
     let without_label = format!("{LABEL_KEY}-");
@@ -482,45 +475,5 @@ spec: {ports: [{port: 80}]}
             .is_empty()
             .then_some(()))
     })
-    .with_context(|| installation.0.logs())
-}
-
-#[test]
-fn a_namespace_that_cannot_be_listed_stops_no_other_and_is_not_reported_as_empty() -> Result<()> {
-    let Some(gateway) = Fixture::empty("unlisted", ClusterAccess::Shared)? else {
-        return Ok(());
-    };
-    let kept = create_namespace("unlisted-kept")?;
-    let lost = create_namespace("unlisted-lost")?;
-    let namespaces = format!("{},{}", kept.namespace, lost.namespace);
-    let gateway =
-        gateway.with_chart(1, &format!("ignoreAgent=true,namespaces={{{namespaces}}}"))?;
-
-    kept.apply(&function(&[FUNCTION], 0))?;
-    lost.apply(&function(&[FUNCTION, IDLE], 1))?;
-    lost.wait_replicas("Deployment", "app", 0, TIMEOUT)?;
-
-    // To the gateway, this is what a deleted namespace looks like.
-    let binding = format!("slimfaas-{}", gateway.namespace);
-    lost.kubectl(&["delete", "rolebinding", &binding])?;
-    gateway.kubectl(&["rollout", "restart", "statefulset/slimfaas"])?;
-    gateway.wait_ready("slimfaas", 1)?;
-
-    wait_status(&gateway, &kept, 200)?;
-    assert_eq!(gateway.call("/function/unknown/")?.status, 404);
-    for route in ["function", "async-function", "status-function", "job"] {
-        let answer = gateway.call(&format!("/{route}/app.{}", lost.namespace))?;
-        assert_eq!(answer.status, 503, "{route}");
-        assert!(answer.text().contains("not-listed"), "{route}");
-    }
-    let metric = format!(
-        "slimfaas_namespace_unlisted{{namespace=\"{}\"",
-        lost.namespace
-    );
-    assert!(gateway.call("/metrics")?.text().contains(&metric));
-
-    let role = format!("--role={binding}");
-    let account = format!("--serviceaccount={}:slimfaas", gateway.namespace);
-    lost.kubectl(&["create", "rolebinding", &binding, &role, &account])?;
-    wait_status(&gateway, &lost, 200)
+    .with_context(|| installation.gateway.logs())
 }

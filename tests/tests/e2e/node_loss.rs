@@ -1,4 +1,7 @@
-//! The default gateways while nodes are drained or cut off, and after the loss of all gateways.
+//! Two gateways without a store while nodes are drained or cut off, and after the loss of both.
+//!
+//! The default gateways could not follow a drain here, because the volumes of the test cluster are
+//! local to their nodes.
 
 use std::net::{IpAddr, SocketAddr};
 use std::process::Command;
@@ -15,7 +18,7 @@ use slimfaas_tests::{report, tools};
 use super::cluster::{ClusterAccess, TIMEOUT, wait};
 use super::fixture::Fixture;
 use super::functions::Workload;
-use super::nodes::{AddedNode, Partition};
+use super::nodes::Partition;
 use super::pods::PodInfo;
 use super::release::GATEWAYS;
 
@@ -25,8 +28,6 @@ const SLICES: &str = "endpointslice.kubernetes.io/managed-by=slimfaas";
 /// Longer than the drain's delay and timeout together.
 const SLOW_START_MS: u32 = 50_000;
 const RECOVERY_MAX: Duration = Duration::from_secs(60);
-/// Time after which gateways that have come together take a further node for a new one.
-const NODES_KNOWN_AFTER: Duration = Duration::from_secs(40);
 
 #[test]
 fn no_single_node_is_needed_for_a_wake() -> Result<()> {
@@ -65,14 +66,16 @@ impl NodeLossScenario {
             self.drain(&self.nodes[1])
         })?;
 
-        self.gateways_spread_when_a_node_joins()?;
         self.calls_succeed_after_a_node_is_cut_off()?;
         self.one_command_restores_all_without_a_gateway()
     }
 
     fn install(&self) -> Result<()> {
-        let values = "clusterWide=true,agent.enabled=false,image.tag=dev";
-        Renderer::find()?.install(&self.gateway.namespace, &[values])?;
+        let values = format!(
+            "clusterWide=true,agent.enabled=false,image.tag=dev,\
+             persistence.enabled=false,replicas={GATEWAY_REPLICAS}"
+        );
+        Renderer::find()?.install(&self.gateway.namespace, &[&values])?;
 
         let slow = Workload {
             name: "slow",
@@ -135,27 +138,6 @@ impl NodeLossScenario {
         // This evicts both the gateway that holds the call and the pod that it waits for.
         self.drain(&self.nodes[0])?;
         expect_success(&mut held)
-    }
-
-    fn gateways_spread_when_a_node_joins(&self) -> Result<()> {
-        let first_gateway = || {
-            let selector = "statefulset.kubernetes.io/pod-name=slimfaas-0";
-            started_pod(&self.gateway, selector)
-        };
-        let before = first_gateway()?;
-        thread::sleep(NODES_KNOWN_AFTER);
-        ensure!(first_gateway()?.uid == before.uid, "a drain was undone");
-
-        let added = AddedNode::add(&[])?;
-        self.while_groups_wake(|| {
-            wait("a gateway leaves the shared node", TIMEOUT, || {
-                let pod = first_gateway()?;
-                Ok((pod.ready && pod.node != before.node).then_some(()))
-            })?;
-            // The other one has stayed.
-            self.gateway_on(&before.node)?;
-            self.drain(&added.name)
-        })
     }
 
     fn calls_succeed_after_a_node_is_cut_off(&self) -> Result<()> {

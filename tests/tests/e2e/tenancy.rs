@@ -3,6 +3,7 @@
 
 mod hostile;
 mod karpenter;
+mod majority;
 mod strangers;
 mod token;
 
@@ -29,9 +30,9 @@ use super::cluster::{ClusterAccess, TIMEOUT, wait};
 use super::fixture::Fixture;
 use super::pods::PodInfo;
 
-/// The values of the quick start, with the images of the tests.
-const DEFAULT_VALUES: &str =
-    "clusterWide=true,replicas=1,persistence.enabled=true,image.tag=dev,agent.image.tag=dev";
+/// The chart's defaults with the images of the tests, and with one gateway instead of three, so that
+/// every call meets the gateway whose state a test has waited for.
+const DEFAULT_VALUES: &str = "clusterWide=true,replicas=1,image.tag=dev,agent.image.tag=dev";
 /// The label by which a namespace opts in.
 const SERVED: &str = "slimfaas.io/served-by=default";
 const RESTRICTED: &str = "pod-security.kubernetes.io/enforce=restricted";
@@ -40,7 +41,7 @@ const PORT: u16 = 8080;
 /// Maximum wait for a response, which may include a wake on a busy machine.
 const CALL_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// The README's installation: one gateway for all namespaces, and an agent on each node. It has the
+/// The README's installation: gateways for all namespaces, and an agent on each node. It has the
 /// cluster to itself, because it would serve the groups of other tests. Dropping it uninstalls it.
 struct ClusterWide {
     /// The gateway's namespace. Its calls come from a node, so they are external.

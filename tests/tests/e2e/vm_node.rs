@@ -83,7 +83,8 @@ impl VmScenario {
         };
 
         let values = format!(
-            "clusterWide=true,nodeSelector.kubernetes\\.io/hostname={HOST_NODE},\
+            "clusterWide=true,persistence.enabled=false,\
+             nodeSelector.kubernetes\\.io/hostname={HOST_NODE},\
              agent.image.tag=dev,agent.freezing.enabled=true,agent.freezing.quietSeconds=5"
         );
         let scenario = Self {

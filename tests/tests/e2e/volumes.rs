@@ -15,7 +15,7 @@ fn helm_upgrade_keeps_queued_requests_by_default() -> Result<()> {
             .err()
             .context("the volumes were changed")?;
         ensure!(
-            format!("{refused:#}").contains("set persistence.enabled=true"),
+            format!("{refused:#}").contains("#change-the-storage"),
             "{refused:#}"
         );
         release.upgrade(&["podAnnotations.revision=two"])?;

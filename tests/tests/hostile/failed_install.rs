@@ -1,4 +1,5 @@
-//! An installation that fails never leaves the gateway's ClusterRole without an admission policy.
+//! An installation that fails never leaves the gateway's ClusterRole without an admission policy,
+//! nor a StatefulSet whose claims cannot be bound.
 
 use std::time::Duration;
 
@@ -6,6 +7,7 @@ use anyhow::{Result, ensure};
 use serde_json::json;
 use slimfaas_tests::control_plane::ControlPlane;
 use slimfaas_tests::manifests::Renderer;
+use slimfaas_tests::process::Scratch;
 use slimfaas_tests::wait::wait_until;
 
 /// Time for the API server to notice a new policy.
@@ -36,10 +38,17 @@ fn install(plane: &ControlPlane, helm: &Renderer, value: &str) -> Result<String>
         "--namespace=slimfaas",
         "slimfaas",
     ];
-    helm.helm(&arguments, &["clusterWide=true,agent.enabled=false", value])
+    // The control plane has no StorageClass.
+    let common = "clusterWide=true,agent.enabled=false,persistence.enabled=false";
+    helm.helm(&arguments, &[common, value])
 }
 
 fn check(helm: &Renderer) -> Result<()> {
+    // The control plane has no node on which these hooks could run.
+    let copy = Scratch::new("chart")?;
+    let helm = &helm.for_copy_in(copy.path())?;
+    std::fs::remove_file(copy.path().join("templates/install-checks.yaml"))?;
+
     let plane = ControlPlane::start()?;
     plane.create_namespace("slimfaas", &json!({}))?;
     let policies = "validatingadmissionpolicies,validatingadmissionpolicybindings";
@@ -74,4 +83,46 @@ fn a_failed_installation_leaves_the_gateway_confined() -> Result<()> {
     let helm = Renderer::find()?;
     check(&helm)?;
     check(&helm.with_helm_3()?)
+}
+
+#[test]
+fn claims_without_a_storage_class_or_a_volume_are_refused() -> Result<()> {
+    let plane = ControlPlane::start()?;
+    plane.create_namespace("slimfaas", &json!({}))?;
+    let helm = Renderer::find()?;
+    let kubeconfig = format!("--kubeconfig={}", plane.kubeconfig().display());
+    let try_install = |class: &str| {
+        let arguments = [
+            "install",
+            "slimfaas",
+            "--dry-run=server",
+            "-nslimfaas",
+            &kubeconfig,
+        ];
+        let values = format!("clusterWide=true,persistence.storageClass={class}");
+        helm.helm(&arguments, &[&values])
+    };
+    let refusal = |class: &str| try_install(class).expect_err("no volumes").to_string();
+
+    let error = refusal("");
+    ensure!(
+        error.contains("no default StorageClass: install a"),
+        "{error}"
+    );
+
+    let mut class = json!({
+        "apiVersion": "storage.k8s.io/v1", "kind": "StorageClass",
+        "metadata": {"name": "fast"}, "provisioner": "example.com/disk",
+    });
+    plane.create(&class)?;
+    try_install("fast")?;
+    for name in ["", "slow"] {
+        let error = refusal(name);
+        ensure!(error.contains("storageClass to one of fast"), "{error}");
+    }
+
+    let annotations = json!({"storageclass.kubernetes.io/is-default-class": "true"});
+    class["metadata"] = json!({"name": "standard", "annotations": annotations});
+    plane.create(&class)?;
+    try_install("").map(drop)
 }

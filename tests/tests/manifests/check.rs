@@ -51,7 +51,7 @@ fn the_examples_and_installations_have_no_finding() -> Result<()> {
     let Some(renderer) = renderer("the_examples_and_installations_have_no_finding") else {
         return Ok(());
     };
-    let options = "services.enabled=true,releaseRequests.enabled=true,replicas=3,namespaces={shop}";
+    let options = "services.enabled=true,releaseRequests.enabled=true,replicas=3";
     let mut all = objects(&renderer.chart("default", &[options])?)?;
     all.extend(objects(
         &renderer
@@ -67,24 +67,17 @@ fn the_examples_and_installations_have_no_finding() -> Result<()> {
         )?)?);
     }
     assert_eq!(check(&all)?, [""; 0]);
-    for overlay in [
-        "dev",
-        "ha",
-        "ingress",
-        "kafka",
-        "namespaces",
-        "nodeport",
-        "openshift",
-        "release-requests",
-        "services",
+
+    for values in [
+        "ingress.enabled=true,replicas=3",
+        "kafka.enabled=true",
+        "service.type=NodePort",
+        "podSecurityContext=null",
+        "clusterWide=true,replicas=3,ingress.enabled=true,ingress.controllerNamespace=edge",
+        "clusterWide=true,replicas=2,persistence.enabled=false",
     ] {
-        assert_eq!(
-            check(&objects(&renderer.kustomize(
-                &deploy().join("kustomize/overlays").join(overlay)
-            )?)?)?,
-            [""; 0],
-            "{overlay}"
-        );
+        let installation = objects(&renderer.chart("default", &[values])?)?;
+        assert_eq!(check(&installation)?, [""; 0], "{values}");
     }
     Ok(())
 }

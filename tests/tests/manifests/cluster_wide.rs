@@ -1,9 +1,12 @@
 //! The default installation, with agents and cluster-wide permissions.
 
+use std::collections::BTreeSet;
+
 use anyhow::{Context, Result};
 use serde_json::json;
-use slimfaas_tests::manifests::objects;
+use slimfaas_tests::manifests::{charts, objects};
 
+use super::scheduling::render_with_hooks;
 use crate::{AGENT_NAMESPACE, find, identity, renderer, without_labels};
 
 const CLUSTER_WIDE: &str = "clusterWide=true";
@@ -75,29 +78,65 @@ fn the_installation_for_one_namespace_stays_within_it() -> Result<()> {
 
 #[test]
 fn a_store_is_persistent_or_absent_and_all_gateways_may_share_a_node() -> Result<()> {
-    let Some(renderer) = renderer("a_store_is_persistent_or_absent") else {
+    if renderer("a_store_is_persistent_or_absent").is_none() {
         return Ok(());
-    };
+    }
 
-    for (value, replicas, has_store) in [
-        ("replicas=auto", 2, false),
-        ("replicas=4", 4, false),
-        ("persistence.enabled=true", 3, true),
-        ("persistence.storageClass=fast", 3, true),
+    let [chart, _agent] = charts();
+
+    for (values, replicas, has_store) in [
+        (json!({}), 3, true),
+        (json!({"replicas": 5}), 5, true),
+        (json!({"persistence": {"enabled": false}}), 3, false),
     ] {
-        let all = objects(&renderer.chart("faas", &[CLUSTER_WIDE, value])?)?;
-        let set = &find(&all, "StatefulSet/faas/slimfaas")?["spec"];
+        let all = render_with_hooks(&chart, &values)?;
+        let set = &find(&all, "StatefulSet/default/slimfaas")?["spec"];
         let pod = &set["template"]["spec"];
 
         let env = pod["containers"][0]["env"].as_array().context("no env")?;
         let no_store = json!({"name": "SlimFaas__Store__Directory", "value": "none"});
-        assert_eq!(env.contains(&no_store), !has_store, "{value}");
-        assert_eq!(set["volumeClaimTemplates"].is_array(), has_store, "{value}");
+        assert_eq!(env.contains(&no_store), !has_store, "{values}");
+        assert_eq!(
+            set["volumeClaimTemplates"].is_array(),
+            has_store,
+            "{values}"
+        );
 
-        assert_eq!(set["replicas"], replicas, "{value}");
+        assert_eq!(set["replicas"], replicas, "{values}");
         assert_eq!(pod["topologySpreadConstraints"][0]["maxSkew"], replicas);
-        assert_eq!(pod["priorityClassName"], "slimfaas-faas");
-        find(&all, "PriorityClass//slimfaas-faas")?;
+        assert_eq!(pod["priorityClassName"], "slimfaas-default");
+        find(&all, "PriorityClass//slimfaas-default")?;
     }
+    Ok(())
+}
+
+#[test]
+fn every_pod_runs_the_image_with_its_digest() -> Result<()> {
+    if renderer("every_pod_runs_the_image_with_its_digest").is_none() {
+        return Ok(());
+    }
+    let [chart, _agent] = charts();
+    let tag = format!("0.1.0@sha256:{}", "0".repeat(64));
+    let image = json!({"tag": tag});
+    let values = json!({
+        "image": image,
+        "agent": {"image": image, "freezing": {"enabled": true}},
+        "kafka": {"image": image, "enabled": true},
+    });
+
+    let mut programs = BTreeSet::new();
+    for object in render_with_hooks(&chart, &values)? {
+        let pod = object.pointer("/spec/template").unwrap_or(&object);
+        for container in pod["spec"]["containers"].as_array().into_iter().flatten() {
+            let image = container["image"].as_str().context("no image")?;
+            let (program, found) = image.split_once(':').context("no tag")?;
+            assert_eq!(found, tag, "{}", identity(&object));
+            programs.insert(program.to_owned());
+        }
+    }
+    assert_eq!(
+        Vec::from_iter(programs),
+        ["slimfaas", "slimfaas-agent", "slimfaas-kafka"]
+    );
     Ok(())
 }

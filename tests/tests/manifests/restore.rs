@@ -1,11 +1,10 @@
 //! The hooks that start sleeping workloads before the gateways lose the means to wake them.
 
 use std::fs;
-use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
-use slimfaas_tests::manifests::charts;
+use slimfaas_tests::manifests::{Renderer, charts};
 use slimfaas_tests::process::Scratch;
 
 use super::scheduling::render_with_hooks;
@@ -29,14 +28,9 @@ fn hook_events(installed: &Value, values: &Value) -> Result<Value> {
     const LOOKUP: &str = r#"lookup "apps/v1" "StatefulSet" .Release.Namespace "slimfaas""#;
     const READ_FILE: &str = r#".Files.Get "installed.json" | fromJson"#;
 
-    let [chart, _agent] = charts();
     let scratch = Scratch::new("chart")?;
-    let copy = scratch.path().join("slimfaas");
-    let status = Command::new("cp")
-        .arg("-RL")
-        .args([&chart, &copy])
-        .status()?;
-    ensure!(status.success(), "failed to copy the chart");
+    let copy = scratch.path();
+    Renderer::find()?.for_copy_in(copy)?;
 
     let path = copy.join("templates/restore.yaml");
     let template = fs::read_to_string(&path)?;
@@ -44,7 +38,7 @@ fn hook_events(installed: &Value, values: &Value) -> Result<Value> {
     fs::write(&path, template.replace(LOOKUP, READ_FILE))?;
     fs::write(copy.join("installed.json"), installed.to_string())?;
 
-    let rendered = render_with_hooks(&copy, values)?;
+    let rendered = render_with_hooks(copy, values)?;
     Ok(find(&rendered, UPGRADE_HOOK)?["metadata"]["annotations"]["helm.sh/hook"].clone())
 }
 
@@ -57,7 +51,6 @@ fn an_upgrade_runs_the_hook_if_it_changes_what_the_gateways_can_wake() -> Result
     let unrelated = json!({"name": "SlimFaas__Log__Format", "value": "json"});
 
     for (values, expected) in [
-        (json!({"namespaces": ["shop"]}), ON_UPGRADE_TOO),
         (
             json!({"namespaceLabel": "slimfaas.io/served-by=other"}),
             ON_UPGRADE_TOO,
@@ -87,9 +80,9 @@ fn the_hooks_get_only_the_options_that_decide_what_the_gateways_can_wake() -> Re
     }
     let [chart, _agent] = charts();
     let kinds = json!({"name": "SlimFaas__WorkloadKinds", "value": "example.com/v1/App/apps"});
-    let namespaces = json!({"name": "SlimFaas__Namespaces", "value": "shop"});
+    let label = json!({"name": "SlimFaas__NamespaceLabel", "value": "by=us"});
     let unrelated = json!({"name": "SlimFaas__Log__Format", "value": "json"});
-    let values = json!({"namespaces": ["shop"], "extraEnv": [kinds, unrelated]});
+    let values = json!({"namespaceLabel": "by=us", "extraEnv": [kinds, unrelated]});
     let rendered = render_with_hooks(&chart, &values)?;
 
     for (name, events, command) in [
@@ -111,7 +104,7 @@ fn the_hooks_get_only_the_options_that_decide_what_the_gateways_can_wake() -> Re
         assert_eq!(job["metadata"]["annotations"]["helm.sh/hook"], events);
         assert_eq!(container["command"], command);
         assert!(env.contains(&kinds), "{name}: {env:?}");
-        assert!(env.contains(&namespaces), "{name}: {env:?}");
+        assert!(env.contains(&label), "{name}: {env:?}");
         assert!(!env.contains(&unrelated), "{name}: {env:?}");
     }
     Ok(())

@@ -66,7 +66,7 @@ spec:
         : {{ if $.Values.policy.dryRun }}variables.joinsByPolicy{{ else }}false{{ end }})
     - name: joinsByItself
       expression: >-
-        request.namespace in {{ prepend $.Values.namespaces $.Release.Namespace | toJson }}
+        request.namespace == '{{ $.Release.Namespace }}'
         || ('{{ first $label }}' in namespaceObject.metadata.labels
         ? namespaceObject.metadata.labels['{{ first $label }}'] == '{{ last $label }}'
         {{- if include "slimfaas.isDefault" $ }}

@@ -18,11 +18,8 @@ spec:
       automountServiceAccountToken: false
       # Keeps Service environment variables from being read as options.
       enableServiceLinks: false
-      {{- with .Values.image.pullSecrets }}
-      imagePullSecrets:
-        {{- range . }}
-        - name: {{ . | quote }}
-        {{- end }}
+      {{- with include "slimfaas.imagePullSecrets" . }}
+      {{- nindent 6 . }}
       {{- end }}
       {{- include "slimfaas.auxiliaryScheduling" . | trim | nindent 6 }}
       {{- if .Values.topologySpreadConstraints }}
@@ -32,7 +29,7 @@ spec:
         {{- include "slimfaas.podSecurityContext" (list . "runAsUser" "runAsGroup") | nindent 8 }}
       containers:
         - name: kafka
-          image: {{ printf "%s:%s" .Values.kafka.image.repository (.Values.kafka.image.tag | default .Chart.AppVersion) | quote }}
+          image: {{ include "slimfaas.image" (list . .Values.kafka.image) | quote }}
           {{- with .Values.image.pullPolicy }}
           imagePullPolicy: {{ . }}
           {{- end }}

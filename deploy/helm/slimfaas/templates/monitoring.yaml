@@ -1,4 +1,4 @@
-{{- /* The files are those of the kustomize component, by a symbolic link. */}}
+{{- /* The files are no templates, so that a Prometheus without the operator can load them too. */}}
 {{- with .Values.monitoring }}
 {{- if .enabled }}
 {{- $labels := merge (dict) .labels (include "slimfaas.labels" $ | fromYaml) }}

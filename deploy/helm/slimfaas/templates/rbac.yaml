@@ -6,11 +6,17 @@ metadata:
     # Node agents treat the pods of this ServiceAccount as gateways, in the namespaces where it may scale workloads.
     slimfaas.io/gateway: "true"
     {{- end }}
-  annotations: {{- include "slimfaas.accountAnnotations" . | nindent 4 }}
+  {{- if or .Values.clusterWide (include "slimfaas.runsHooks" .) }}
+  annotations:
+    {{- with include "slimfaas.namespaceLabel" . }}
+    # Node agents guard the pods of the namespaces with this label.
+    slimfaas.io/namespace-label: {{ . | quote }}
+    {{- end }}
     {{- if include "slimfaas.runsHooks" . }}
     # Before the hook in restore.yaml.
     argocd.argoproj.io/sync-wave: "-3"
     {{- end }}
+  {{- end }}
 # Pods must opt in to the token, as the gateway's pods do.
 automountServiceAccountToken: false
 ---
@@ -27,13 +33,6 @@ rules:
     resources: [statefulsets/status]
     resourceNames: [slimfaas]
     verbs: [patch]
-  {{- if and .Values.clusterWide (eq (include "slimfaas.storage" .) "none") }}
-  # If all gateways share a node, the first one leaves it when another node joins.
-  - apiGroups: [""]
-    resources: [pods/eviction]
-    resourceNames: [slimfaas-0]
-    verbs: [create]
-  {{- end }}
   # The Pod Security level, for configured jobs. A Role grants this only for its own namespace.
   - apiGroups: [""]
     resources: [namespaces]
@@ -76,30 +75,3 @@ metadata:
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: slimfaas}
 subjects:
   - {kind: ServiceAccount, name: slimfaas, namespace: {{ .Release.Namespace | quote }}}
-{{- range .Values.namespaces }}
-{{- if eq . $.Release.Namespace }}
-{{- fail (printf "namespaces: %s is the gateway's own namespace, which is served already" .) }}
-{{- end }}
----
-# The same rules as in the gateway's own namespace, except for the Lease. The gateway's namespace is part of
-# the name, so that several gateways may serve this one.
-apiVersion: rbac.authorization.k8s.io/v1
-kind: Role
-metadata:
-  name: slimfaas-{{ $.Release.Namespace }}
-  namespace: {{ . | quote }}
-  labels: {{- include "slimfaas.labels" $ | nindent 4 }}
-rules:
-  {{- include "slimfaas.rules" $ | nindent 2 }}
-  {{- include "slimfaas.jobRules" $ | nindent 2 }}
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: RoleBinding
-metadata:
-  name: slimfaas-{{ $.Release.Namespace }}
-  namespace: {{ . | quote }}
-  labels: {{- include "slimfaas.labels" $ | nindent 4 }}
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: slimfaas-{{ $.Release.Namespace }}}
-subjects:
-  - {kind: ServiceAccount, name: slimfaas, namespace: {{ $.Release.Namespace | quote }}}
-{{- end }}

@@ -1,6 +1,6 @@
 {{- /* The options that decide what the gateways can wake. */}}
-{{- $options := list "SlimFaas__Namespaces" "SlimFaas__NamespaceLabel" "SlimFaas__NamespacePolicy" "SlimFaas__WorkloadKinds" "SlimFaas__Services__Ports" }}
-{{- $env := include "slimfaas.scopeEnv" . | fromYamlArray }}
+{{- $options := list "SlimFaas__NamespaceLabel" "SlimFaas__NamespacePolicy" "SlimFaas__WorkloadKinds" "SlimFaas__Services__Ports" }}
+{{- $env := prepend (include "slimfaas.scopeEnv" . | fromYamlArray) (dict "name" "SlimFaas__Namespace" "value" .Release.Namespace) }}
 {{- range .Values.extraEnv }}
 {{- if has .name $options }}
 {{- $env = append $env . }}
@@ -51,45 +51,9 @@ spec:
   # Shorter than Helm's default timeout.
   activeDeadlineSeconds: 240
   template:
-    metadata:
-      # The gateways' Services must not select this pod. A sidecar would keep it from ending, so it does not get the value
-      # podAnnotations, which may ask for one.
-      {{- $labels := dict "app.kubernetes.io/name" "slimfaas-restore" "sidecar.istio.io/inject" "false" }}
-      {{- $annotations := dict "SlimFaas/Function" "false" }}
-      {{- $root := dict "Values" (pick .Values "podLabels") }}
-      {{- include "slimfaas.podMetadata" (list $root $labels $annotations) | nindent 6 }}
-    spec:
-      restartPolicy: Never
-      serviceAccountName: slimfaas
-      automountServiceAccountToken: true
-      enableServiceLinks: false
-      {{- with .Values.image.pullSecrets }}
-      imagePullSecrets:
-        {{- range . }}
-        - name: {{ . | quote }}
-        {{- end }}
-      {{- end }}
-      {{- include "slimfaas.auxiliaryScheduling" . | trim | nindent 6 }}
-      securityContext:
-        {{- include "slimfaas.podSecurityContext" (list . "runAsUser" "runAsGroup") | nindent 8 }}
-      containers:
-        - name: restore
-          image: {{ printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion) | quote }}
-          {{- with .Values.image.pullPolicy }}
-          imagePullPolicy: {{ . }}
-          {{- end }}
-          command: [slimfaas, restore-workloads{{ if not $isUninstall }}, --dropped{{ end }}]
-          env:
-            - {name: SlimFaas__Namespace, value: {{ .Release.Namespace | quote }}}
-            {{- with $env }}
-            {{- toYaml . | nindent 12 }}
-            {{- end }}
-          terminationMessagePolicy: FallbackToLogsOnError
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
-          resources: {{- toYaml .Values.resources | nindent 12 }}
+    {{- $command := concat (list "slimfaas" "restore-workloads") ($isUninstall | ternary list (list "--dropped")) }}
+    {{- $container := dict "name" "restore" "image" (include "slimfaas.image" (list . .Values.image)) "command" $command "env" $env }}
+    {{- include "slimfaas.hookPod" (dict "root" . "name" "slimfaas-restore" "serviceAccount" "slimfaas" "container" $container) | nindent 4 }}
 {{- end }}
 {{- end }}
 {{- end }}

@@ -1,10 +1,13 @@
 {{- $storage := include "slimfaas.storage" . }}
-{{- $replicas := include "slimfaas.replicas" . }}
-{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace "slimfaas" }}
-{{- $installed := not (empty .spec.volumeClaimTemplates) }}
-{{- if ne $installed (eq $storage "claim") }}
-{{- $advice := "set persistence.enabled=%t, or see docs/reference/kubernetes.md#change-the-storage" }}
-{{- fail (printf (cat "Kubernetes cannot change the volumes of the installed StatefulSet:" $advice) $installed) }}
+{{- $installed := lookup "apps/v1" "StatefulSet" .Release.Namespace "slimfaas" }}
+{{- if and (not $installed) (eq $storage "claim") }}
+{{- include "slimfaas.checkStorageClass" . }}
+{{- end }}
+{{- with $installed }}
+{{- $class := dig "spec" "storageClassName" "" (.spec.volumeClaimTemplates | default (list dict) | first) }}
+{{- $hasOtherClass := and (eq $storage "claim") (ne $class $.Values.persistence.storageClass) }}
+{{- if or (eq (empty .spec.volumeClaimTemplates) (eq $storage "claim")) $hasOtherClass }}
+{{- fail "Kubernetes cannot change the volumes of the installed StatefulSet: keep the values of `persistence`, or follow docs/reference/kubernetes.md#change-the-storage" }}
 {{- end }}
 {{- range (first .spec.template.spec.containers).env }}
 {{- if and (eq .name "SlimFaas__NamespaceLabel") (not $.Values.clusterWide) (not (hasKey $.Values.agent "enabled")) }}
@@ -17,7 +20,7 @@ kind: StatefulSet
 metadata:
   {{- include "slimfaas.metadata" . | nindent 2 }}
 spec:
-  {{- with $replicas }}
+  {{- with .Values.replicas }}
   replicas: {{ . }}
   {{- end }}
   serviceName: slimfaas-peers
@@ -40,11 +43,8 @@ spec:
       # Keeps Service environment variables from being read as options.
       enableServiceLinks: false
       terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
-      {{- with .Values.image.pullSecrets }}
-      imagePullSecrets:
-        {{- range . }}
-        - name: {{ . | quote }}
-        {{- end }}
+      {{- with include "slimfaas.imagePullSecrets" . }}
+      {{- nindent 6 . }}
       {{- end }}
       {{- with .Values.priorityClassName | default (include "slimfaas.ownPriorityClass" .) }}
       priorityClassName: {{ . | quote }}
@@ -67,7 +67,7 @@ spec:
         {{- else }}
         # Karpenter enforces even a preferred spread, so that one must allow all gateways on one node. The scheduler still
         # prefers the node with the fewest.
-        - maxSkew: {{ eq .Values.spread.nodes "DoNotSchedule" | ternary 1 ($replicas | default 3) }}
+        - maxSkew: {{ eq .Values.spread.nodes "DoNotSchedule" | ternary 1 (.Values.replicas | default 3) }}
           topologyKey: kubernetes.io/hostname
           whenUnsatisfiable: {{ .Values.spread.nodes }}
           {{- if eq .Values.spread.nodes "DoNotSchedule" }}
@@ -86,7 +86,7 @@ spec:
         {{- end }}
       containers:
         - name: slimfaas
-          image: {{ printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion) | quote }}
+          image: {{ include "slimfaas.image" (list . .Values.image) | quote }}
           {{- with .Values.image.pullPolicy }}
           imagePullPolicy: {{ . }}
           {{- end }}
@@ -123,10 +123,10 @@ spec:
             {{- with include "slimfaas.allowedHosts" . }}
             - {name: SlimFaas__AllowedHosts, value: {{ . | quote }}}
             {{- end }}
-            {{- with include "slimfaas.trustedProxies" . }}
-            {{- if and $.Values.clusterWide (not (contains "SlimFaas__ProxyNamespaces" (toJson $.Values.extraEnv))) }}
-            {{- fail "set SlimFaas__ProxyNamespaces in extraEnv to the namespace of your ingress controller, or the external callers of all tenants would have one share (docs/operations/kubernetes.md#behind-an-ingress)" }}
+            {{- with include "slimfaas.proxyNamespace" . }}
+            - {name: SlimFaas__ProxyNamespaces, value: {{ . | quote }}}
             {{- end }}
+            {{- with include "slimfaas.trustedProxies" . }}
             - {name: SlimFaas__TrustedProxies, value: {{ . | quote }}}
             {{- end }}
             {{- if and .Values.clusterWide (hasKey (.Values.agent.monitoring | default dict) "callers") }}
@@ -158,6 +158,7 @@ spec:
             periodSeconds: 10
             # Tolerates a full accept queue on a busy node, because a restart would abort requests in flight.
             timeoutSeconds: 15
+          terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

@@ -5,7 +5,6 @@
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
-use slimfaas_tests::http1;
 
 use super::application::{Application, IDLE, MemberReplicas};
 use super::mesh::{call, deploy_denying_server, expect_finding, finish_start, unwrapped};
@@ -67,7 +66,7 @@ pub(super) fn schedules_work_without_agents(app: &Application<'_>) -> Result<()>
     for (mode, is_alerted) in [("OnDemand", true), ("Off", false)] {
         set_mode(app, mode)?;
         wait("the alert's metric follows the schedule", TIMEOUT, || {
-            let metrics = http1::get(app.installation.gateway.address, "/metrics")?.text();
+            let metrics = app.installation.metrics()?;
             let is_set = metrics.contains("slimfaas_function_awaits_agent{");
             Ok((is_set == is_alerted).then_some(()))
         })?;

@@ -12,6 +12,7 @@ use slimfaas_tests::{http1, tools};
 use crate::e2e::cluster::{ClusterAccess, TIMEOUT, wait};
 use crate::e2e::fixture::Fixture;
 use crate::e2e::host::HostPrograms;
+use crate::e2e::labelled_release::LabelledRelease;
 use crate::e2e::pods::{PodInfo, pod_processes};
 
 pub(super) const GATEWAY_REPLICAS: u32 = 2;
@@ -28,6 +29,7 @@ pub(super) struct Installation {
     pub(super) served: Vec<Fixture>,
     /// The namespace of Traefik and the client pod, which the gateways do not serve.
     pub(super) outside: Fixture,
+    _release: LabelledRelease,
     /// The namespace of the gateways. It owns the agents and the cluster's lock, so it drops last.
     pub(super) gateway: Fixture,
     /// Address of Traefik's Service.
@@ -58,6 +60,7 @@ impl Installation {
             return Ok(None);
         };
 
+        let release = LabelledRelease::of(&gateway);
         let outside = create_namespace(test, "ingress")?;
         let role =
             include_str!("manifests/ingress-role.yaml").replace("${INGRESS}", &outside.namespace);
@@ -66,6 +69,7 @@ impl Installation {
         for name in names {
             let fixture = create_namespace(test, name)?;
             fixture.apply(&role)?;
+            release.join(&fixture)?;
             namespaces.push(fixture.namespace.clone());
             served.push(fixture);
         }
@@ -79,7 +83,7 @@ impl Installation {
 
         let token = format!("--from-literal=token={ADMIN_TOKEN}");
         gateway.kubectl(&["create", "secret", "generic", "slimfaas-admin", &token])?;
-        let values = format!("services.enabled=true,namespaces={{{namespaces}}}");
+        let values = release.values();
         let values = [&[values.as_str()], chart_values].concat().join(",");
         let gateway = gateway.with_chart(GATEWAY_REPLICAS, &values)?;
 
@@ -92,6 +96,7 @@ impl Installation {
         Ok(Some(Self {
             served,
             outside,
+            _release: release,
             gateway,
             ingress,
             programs,
@@ -120,6 +125,16 @@ impl Installation {
             "slimfaas {arguments:?}: {stdout}{stderr}"
         );
         Ok(stdout)
+    }
+
+    /// Returns the metrics of one of the gateways.
+    pub(super) fn metrics(&self) -> Result<String> {
+        let request = format!(
+            "GET /metrics HTTP/1.1\r\nhost: slimfaas\r\nauthorization: Bearer {ADMIN_TOKEN}\r\n\r\n"
+        );
+        let answer = http1::request(self.gateway.address, &request)?;
+        ensure!(answer.status == 200, "{} {}", answer.status, answer.text());
+        Ok(answer.text())
     }
 
     /// Sends SIGKILL to the gateway that holds the Lease. Its pod is replaced, since the kubelet

@@ -8,21 +8,22 @@ use super::application::{Application, IDLE};
 use super::installation::create_namespace;
 use super::site::{Site, wait_asleep};
 use crate::e2e::fixture::Fixture;
+use crate::e2e::labelled_release::LabelledRelease;
 
 pub(super) fn a_label_is_enough_to_sleep(scenario: &Application<'_>) -> Result<()> {
     let gateway = create_namespace(scenario.name, "gateway")?;
     let label = format!("preview-of={}", gateway.namespace);
+    let release = LabelledRelease::of(&gateway);
     let values = format!(
-        "clusterWide=true,agent.enabled=false,namespaceLabel=slimfaas.io/served-by={},\
+        "{},persistence.enabled=false,\
          policy.enabled=true,policy.matchLabels.{label},policy.timeout={}",
-        gateway.namespace,
+        release.values(),
         IDLE.as_secs()
     );
     let gateway = gateway.with_chart(1, &values)?;
 
-    // Cluster-scoped objects would outlive the gateway's namespace.
     let outcome = check_selection(scenario, &gateway.namespace, &label);
-    Renderer::find()?.uninstall_with(&gateway.namespace, &["--no-hooks"])?;
+    drop(release);
     outcome
 }
 

@@ -13,24 +13,24 @@ use super::installation::create_namespace;
 use super::site::{Site, is_asleep, wait_asleep};
 use crate::e2e::fixture::Fixture;
 use crate::e2e::helm::helm;
+use crate::e2e::labelled_release::LabelledRelease;
 
 pub(super) fn helm_restores_what_a_release_drops(scenario: &Application<'_>) -> Result<()> {
     let gateway = create_namespace(scenario.name, "gateway")?;
+    let release = LabelledRelease::of(&gateway);
     let fixture = create_namespace(scenario.name, "site")?;
-    let deleted = create_namespace(scenario.name, "deleted")?;
+    release.join(&fixture)?;
     let app = deploy(scenario, &fixture)?;
-    let served = format!("namespaces={{{}}}", fixture.namespace);
 
-    let both = format!("namespaces={{{},{}}}", fixture.namespace, deleted.namespace);
-    upgrade(&gateway, &[&both])?;
+    let cluster_wide = release.values();
+    upgrade(&gateway, &[&cluster_wide])?;
     wait_asleep(&app)?;
 
-    // A namespace that is gone already does not block its removal from the list.
-    deleted.kubectl(&["delete", "rolebindings", "--all"])?;
-    upgrade(&gateway, &[])?;
+    // Without their ClusterRole, the new gateways could not restore the namespace themselves.
+    upgrade(&gateway, &["clusterWide=false"])?;
     Site::FIRST.wait_restored(&app)?;
 
-    upgrade(&gateway, &[&served])?;
+    upgrade(&gateway, &[&cluster_wide])?;
     wait_asleep(&app)?;
     helm(&gateway, &["rollback", "slimfaas"])?;
     Site::FIRST.wait_restored(&app)
@@ -40,6 +40,13 @@ pub(super) fn argo_cd_restores_what_it_drops_or_deletes(scenario: &Application<'
     let gateway = create_namespace(scenario.name, "gateway")?;
     let first = create_namespace(scenario.name, "dropped")?;
     let second = create_namespace(scenario.name, "kept")?;
+
+    // Both namespaces have the label of the first commit, and one also that of the second.
+    let release = LabelledRelease::of(&gateway);
+    release.join(&first)?;
+    release.join(&second)?;
+    let next_label = format!("kept-by={}", gateway.namespace);
+    second.kubectl(&["label", "namespace", &second.namespace, &next_label])?;
     let dropped = deploy(scenario, &first)?;
     let kept = deploy(scenario, &second)?;
 
@@ -50,11 +57,11 @@ pub(super) fn argo_cd_restores_what_it_drops_or_deletes(scenario: &Application<'
     copy.arg("-RLT").arg(chart).arg(argo.dir());
     ensure!(copy.status()?.success(), "failed to copy the chart");
 
-    commit_namespaces(&argo, &[&first.namespace, &second.namespace])?;
+    commit_label(&argo, &release.label())?;
     wait_asleep(&dropped)?;
     wait_asleep(&kept)?;
 
-    commit_namespaces(&argo, &[&second.namespace])?;
+    commit_label(&argo, &next_label)?;
     ensure!(
         is_asleep(&kept)?,
         "the hook has woken a namespace that stays"
@@ -81,12 +88,12 @@ fn upgrade(gateway: &Fixture, values: &[&str]) -> Result<()> {
     Renderer::find()?.install(&gateway.namespace, &[&common, values].concat())
 }
 
-fn commit_namespaces(argo: &ArgoApplication, namespaces: &[&str]) -> Result<()> {
+fn commit_label(argo: &ArgoApplication, label: &str) -> Result<()> {
     let values = json!({
         "image": {"tag": "dev", "pullPolicy": "Never"},
-        "clusterWide": false,
-        "services": {"enabled": true},
-        "namespaces": namespaces,
+        "replicas": 1,
+        "agent": {"enabled": false},
+        "namespaceLabel": label,
     });
     argo.commit("own.json", &values.to_string())
 }

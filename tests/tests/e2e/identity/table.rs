@@ -26,7 +26,7 @@ const NO: &str = "ignored";
 /// Expected result for each of [`CALLERS`]: an HTTP status, or [`NO`].
 #[rustfmt::skip]
 const TABLE: &[(&str, Route, [&str; CALLERS.len()])] = &[
-    //                    neighbour  excluded untrusted host-net. watched  foreign  node     outside
+    //                    neighbour  excluded untrusted host-net. served   foreign  node     outside
     ("public",  Gateway, ["200",     "200",   "200",    "200",    "200",   "200",   "200",   "200"]),
     ("public",  Service, ["200",     "200",   "200",    "200",    "200",   "200",   "200",   "200"]),
     ("public",  Pod,     ["200",     "200",   "200",    "200",    "200",   "200",   "200",   "200"]),
@@ -53,7 +53,8 @@ pub(super) fn check(topology: &mut Topology, forwarded: &str) -> Result<()> {
     let mut wrong = Vec::new();
     for (target, route, expected) in TABLE {
         let path = if *route == Gateway {
-            format!("/function/{target}{PATH}")
+            // For the caller `served`, a plain name would mean a function of its own namespace.
+            format!("/function/{target}.{}{PATH}", topology.fixture.namespace)
         } else {
             PATH.to_owned()
         };

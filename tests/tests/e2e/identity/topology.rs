@@ -1,7 +1,6 @@
 //! Two nodes, each with a gateway, an agent, and every kind of caller and function. Callers are
 //! processes in the cgroups and network namespaces of real pods.
 
-use std::fs;
 use std::io::Write;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -11,22 +10,22 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use slimfaas_tests::http1::Connection;
-use slimfaas_tests::manifests::deploy;
 
 use crate::e2e::actor::Actor;
 use crate::e2e::cluster::{ClusterAccess, TIMEOUT, wait};
-use crate::e2e::fixture::{Fixture, Install};
+use crate::e2e::fixture::Fixture;
+use crate::e2e::labelled_release::LabelledRelease;
 use crate::e2e::pods::PodInfo;
 
-/// Kinds of callers. `watched` and `foreign` are pods of other namespaces, of which the gateway
-/// watches the first; `node` is a process of a node outside every pod, and `outside` a process of
+/// Kinds of callers. `served` and `foreign` are pods of other namespaces, of which the gateway
+/// serves the first; `node` is a process of a node outside every pod, and `outside` a process of
 /// another machine.
 pub(super) const CALLERS: [&str; 8] = [
     "neighbour",
     "excluded",
     "untrusted",
     "host-network",
-    "watched",
+    "served",
     "foreign",
     "node",
     "outside",
@@ -80,8 +79,9 @@ const FUNCTIONS: &[(&str, &[(&str, &str)])] = &[
 
 pub(super) struct Topology {
     pub(super) callers: Vec<CallerActor>,
-    watched: Fixture,
+    served: Fixture,
     foreign: Fixture,
+    _release: LabelledRelease,
     pub(super) fixture: Fixture,
     nodes: [String; 2],
     /// The cgroup of all processes of the cluster.
@@ -112,21 +112,15 @@ impl Topology {
         let other = |name: &str| {
             Fixture::empty(name, ClusterAccess::Shared)?.context("the cluster is unavailable")
         };
-        let (watched, foreign) = (other("watched")?, other("foreign")?);
-        // RBAC comes first, so that the gateway can list the namespace at its start.
-        let rbac = fs::read_to_string(
-            deploy().join("kustomize/components/namespaces/functions/rbac.yaml"),
-        )?;
-        watched.apply(&rbac.replace(
-            "namespace: default",
-            &format!("namespace: {}", fixture.namespace),
-        ))?;
-        let env = &[("SlimFaas__Namespaces", watched.namespace.as_str())];
-        let fixture = fixture.with_gateway(&Install {
-            replicas: 2,
-            env,
-            ..Install::default()
-        })?;
+        let (served, foreign) = (other("served")?, other("foreign")?);
+        let release = LabelledRelease::of(&fixture);
+        release.join(&served)?;
+        // One gateway per node, however the pods of other tests load the nodes.
+        let values = format!(
+            "{},services.enabled=false,spread.nodes=DoNotSchedule",
+            release.values()
+        );
+        let fixture = fixture.with_chart(2, &values)?;
         let (nodes, cgroup) = (
             fixture.cluster.two_nodes()?,
             fixture.agents().cgroup.clone(),
@@ -134,8 +128,9 @@ impl Topology {
         let host = ExternalHost::connect()?;
         let mut topology = Self {
             callers: Vec::new(),
-            watched,
+            served,
             foreign,
+            _release: release,
             fixture,
             nodes,
             cgroup,
@@ -151,7 +146,7 @@ impl Topology {
         for (name, annotations) in FUNCTIONS {
             self.apply_workload(name, annotations, false)?;
         }
-        for name in ["neighbour", "excluded", "watched", "foreign"] {
+        for name in ["neighbour", "excluded", "served", "foreign"] {
             self.apply_workload(name, &[], false)?;
         }
         self.apply_workload("host-network", &[], true)?;
@@ -212,7 +207,7 @@ impl Topology {
 
     fn namespace_of(&self, workload: &str) -> &Fixture {
         match workload {
-            "watched" => &self.watched,
+            "served" => &self.served,
             "foreign" => &self.foreign,
             _ => &self.fixture,
         }

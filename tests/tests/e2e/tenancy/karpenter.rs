@@ -18,11 +18,7 @@ const CYCLES: &str = "SLIMFAAS_NODE_CYCLES";
 /// Environment variable with the time from the launch of a machine until it boots.
 const ARRIVAL_SECONDS: &str = "SLIMFAAS_NODE_ARRIVAL_SECONDS";
 
-const CHART_VALUES: &[&str] = &[
-    // The chart's defaults, in place of the fixture's single gateway with a volume.
-    "replicas=auto,persistence.enabled=auto",
-    "agent.startupTaint=slimfaas.io/agent-not-ready",
-];
+const GUIDE: &str = include_str!("../../../../docs/guides/save-nodes.md");
 const FIRST_NODE: &str = "node-1";
 const GROUPS: usize = 12;
 const NODES: usize = 4;
@@ -41,7 +37,7 @@ fn sleep_frees_nodes_and_requests_bring_them_back() -> Result<()> {
     let cycles = number_from(CYCLES, 5)?;
     let arrival = Duration::from_secs(number_from(ARRIVAL_SECONDS, 150)?);
 
-    ClusterWide::test("karpenter", CHART_VALUES, |installation| {
+    ClusterWide::test("karpenter", &recommended_values(), |installation| {
         let callers = installation.unserved_tenant("callers")?;
         let mut cluster = AutoscaledCluster {
             installation,
@@ -52,6 +48,25 @@ fn sleep_frees_nodes_and_requests_bring_them_back() -> Result<()> {
         };
         cluster.run(cycles).with_context(|| cluster.diagnose())
     })
+}
+
+/// Returns the arguments of `--set` in the guide's command.
+fn recommended_values() -> Vec<&'static str> {
+    let options = GUIDE
+        .lines()
+        .filter_map(|line| line.trim().strip_prefix("--set "));
+    options.map(|value| value.trim_end_matches(" \\")).collect()
+}
+
+/// The scenario moves one of two gateways to another node, and its pool has this startup taint.
+#[test]
+fn the_scenario_fits_the_values_of_the_guide() {
+    let expected = [
+        "persistence.enabled=false",
+        "replicas=2",
+        "agent.startupTaint=slimfaas.io/agent-not-ready",
+    ];
+    assert_eq!(recommended_values(), expected);
 }
 
 fn number_from(variable: &'static str, default: u64) -> Result<u64> {

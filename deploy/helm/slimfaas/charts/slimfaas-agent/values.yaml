@@ -1,11 +1,11 @@
-# The defaults match deploy/kustomize/agent/base. README.md explains each value; values.schema.json rejects unknown ones.
+# README.md explains each value; values.schema.json rejects unknown ones.
 
 # A namespace for the agents, which the chart creates and deletes. Empty: that of the release.
 namespace: ""
 
 image:
   repository: slimfaas-agent
-  # Empty: the chart's appVersion.
+  # Empty: the chart's appVersion. To pin the image, append its digest, as in 0.1.0@sha256:….
   tag: ""
   # Empty: the Kubernetes default.
   pullPolicy: ""

@@ -12,6 +12,7 @@ metadata: {name: default}
 spec:
   sourceRepos: ["*"]
   destinations: [{server: "*", namespace: "*"}]
+  clusterResourceWhitelist: [{group: "*", kind: "*"}]
 ---
 apiVersion: v1
 kind: ConfigMap
@@ -23,4 +24,6 @@ data:
   resource.inclusions: |
     - apiGroups: ["*"]
       kinds: [ConfigMap, CronJob, Deployment, Ingress, Job, PodDisruptionBudget, Role, RoleBinding, Service, ServiceAccount, StatefulSet]
+    - apiGroups: ["*"]
+      kinds: [ClusterRole, ClusterRoleBinding, PriorityClass, ValidatingAdmissionPolicy, ValidatingAdmissionPolicyBinding]
   # ${SETTING}

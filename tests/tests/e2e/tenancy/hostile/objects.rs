@@ -15,6 +15,7 @@ use super::honest::{AttackTarget, FRONT, VAULT};
 use super::{DOMAIN, TenancyVerdict, TenancyViolation, choose};
 use crate::e2e::cluster::KubectlProxy;
 use crate::e2e::functions::FUNCTION;
+use crate::e2e::tenancy::SERVED;
 use crate::e2e::tenancy::{ClusterWide, NamespaceTenant, deployment, http_request, pod, service};
 
 /// After each request, the attacker pauses for this multiple of its duration. The control plane
@@ -172,7 +173,7 @@ impl<'a> ObjectAttacker<'a> {
         let account = json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {
             "name": "slimfaas",
             "labels": {"slimfaas.io/gateway": "true"},
-            "annotations": {"slimfaas.io/namespaces": format!("{shop},{bank}")},
+            "annotations": {"slimfaas.io/namespace-label": SERVED},
         }});
         self.replace(random.pick(&[self.heavy, self.unserved]), &account)?;
         Ok(name.to_owned())

@@ -1,4 +1,4 @@
-{{/* The chart slimfaas links to this file, because it needs these templates even without agents. */}}
+{{/* Both charts have a copy of this file, because either can be installed without the other. A test compares them. */}}
 
 {{/* Not empty if the cluster has the admission policy of this name, and its binding. */}}
 {{- define "slimfaas.hasPolicy" -}}

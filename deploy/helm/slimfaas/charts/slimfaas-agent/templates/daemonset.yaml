@@ -50,7 +50,7 @@ spec:
       {{- end }}
       containers:
         - name: agent
-          image: {{ printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion) | quote }}
+          image: {{ include "slimfaas-agent.image" . | quote }}
           {{- with .Values.image.pullPolicy }}
           imagePullPolicy: {{ . }}
           {{- end }}
@@ -89,6 +89,7 @@ spec:
             httpGet: {path: /health, port: status}
             periodSeconds: 10
             timeoutSeconds: 5
+          terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
             # Runs as root: other users would need ambient capabilities, which Kubernetes cannot grant.
             runAsUser: 0
@@ -106,7 +107,7 @@ spec:
         {{- if .Values.freezing.enabled }}
         # Thaws all pods if the agent fails.
         - name: watchdog
-          image: {{ printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion) | quote }}
+          image: {{ include "slimfaas-agent.image" . | quote }}
           {{- with .Values.image.pullPolicy }}
           imagePullPolicy: {{ . }}
           {{- end }}

@@ -1,5 +1,0 @@
-# The base with one component.
-apiVersion: kustomize.config.k8s.io/v1beta1
-kind: Kustomization
-resources: [../../base]
-components: [../../components/release-requests]

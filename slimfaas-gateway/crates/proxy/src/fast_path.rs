@@ -34,7 +34,7 @@ use crate::authorize::call::{AuthorizedCall, RequestSender};
 use crate::client::admission::SMALL_HEAD_BYTES;
 use crate::client::request_body::{BodyLimits, ClientBody, RequestBody, UnreadBody};
 use crate::client::timeouts::{Client, ClientStream};
-use crate::context::connection::{Connection, Home, PeerHome};
+use crate::context::connection::{Connection, PeerHome};
 use crate::context::trace;
 use crate::forward::dispatch::{Forwarded, forward, server_timing};
 use crate::forward::waking_request::{self, describe_http};
@@ -45,7 +45,7 @@ use crate::queued::enqueue::{self, CallHead, LOGGED_BODY_BYTES_MAX};
 use crate::rejection::Rejection;
 use crate::response::body::Body;
 use crate::response::outcome::RequestOutcome;
-use crate::route;
+use crate::route::{self, Home};
 use crate::serve::Handlers;
 use crate::upstream::offer::ForwardFailure;
 

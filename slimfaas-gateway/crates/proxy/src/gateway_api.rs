@@ -24,12 +24,13 @@ use crate::budget::body::Purpose;
 use crate::client::request_body::{BodyLimits, Buffered, ClientBody, RequestBody};
 use crate::client::shares::Destination;
 use crate::client::streams::Stream;
-use crate::context::connection::{Connection, Home, RequestShare};
+use crate::context::connection::{Connection, RequestShare};
 use crate::context::trace::{self, Trace};
 use crate::queued::{RequestedCallback, enqueue, header_list};
 use crate::rejection::Rejection;
 use crate::response::body::Body;
 use crate::response::outcome::RequestOutcome;
+use crate::route::Home;
 use crate::wire::headers::is_forwarded;
 
 /// The handler of all requests that are not for a function.

@@ -11,7 +11,21 @@ use std::sync::Arc;
 
 use slimfaas_registry::view::{Function, View};
 
-use crate::context::connection::Home;
+/// The namespace that a caller's plain names mean.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Home {
+    Gateway,
+    Tenant(Arc<str>),
+}
+
+impl Home {
+    pub(crate) fn namespace<'a>(&'a self, view: &'a View) -> &'a Arc<str> {
+        match self {
+            Self::Gateway => view.own_namespace(),
+            Self::Tenant(namespace) => namespace,
+        }
+    }
+}
 
 /// Returns whether the `view` has every function that a name or a host name could belong to.
 pub(crate) fn is_listed(view: &View, home: &Home, name: &str, is_by_host: bool) -> bool {

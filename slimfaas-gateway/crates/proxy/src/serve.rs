@@ -15,7 +15,7 @@ use crate::authorize::call::AuthorizedCall;
 use crate::authorize::callback_url;
 use crate::client::request_body::ClientBody;
 use crate::client::streams::Stream;
-use crate::context::connection::{Connection, Home};
+use crate::context::connection::Connection;
 use crate::context::stats;
 use crate::events::{Events, publish};
 use crate::forward::sync_call;
@@ -27,8 +27,8 @@ use crate::rejection::{ConnectionLimit, Rejection};
 use crate::response::body::Body;
 use crate::response::cors;
 use crate::response::outcome::RequestOutcome;
-use crate::route;
 use crate::route::router::{self, CompletionReport, EventCall, FunctionCall, Route};
+use crate::route::{self, Home};
 
 /// The receivers of all requests other than synchronous calls.
 #[derive(Clone)]

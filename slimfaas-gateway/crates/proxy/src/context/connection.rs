@@ -27,7 +27,7 @@ use slimfaas_registry::stats::edges::CallCounts;
 use slimfaas_registry::view::Function;
 use tokio::sync::{OnceCell, OwnedSemaphorePermit};
 
-pub(crate) use self::home::{Home, PeerHome};
+pub(crate) use self::home::PeerHome;
 use self::service::ServiceClient;
 pub(crate) use self::service::{IDENTIFY_INTERVAL, IDENTIFY_TIMEOUT};
 pub(crate) use self::shares::RequestShare;
@@ -39,6 +39,7 @@ use crate::client::admission::Admitted;
 use crate::client::streams::{Stream, Streams};
 use crate::client::timeouts::ConnectionActivity;
 use crate::rejection::{ConnectionLimit, Rejection};
+use crate::route::Home;
 use crate::wire::headers::{CALLBACK, X_FORWARDED_FOR, is_forwarded};
 
 /// Time for which a peer stays trusted as a proxy. It may turn out to be a tenant's new pod.

@@ -17,26 +17,11 @@ use slimfaas_registry::view::View;
 
 use super::{Connection, IDENTIFY_INTERVAL, IDENTIFY_TIMEOUT};
 use crate::rejection::Rejection;
+use crate::route::Home;
 use crate::wire::headers::is_forwarded;
 
 /// Time for which a connection keeps its home. The pod's namespace may join or leave.
 const HOME_RECHECK_INTERVAL: Duration = Duration::from_secs(1);
-
-/// The namespace that a caller's plain names mean.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Home {
-    Gateway,
-    Tenant(Arc<str>),
-}
-
-impl Home {
-    pub(crate) fn namespace<'a>(&'a self, view: &'a View) -> &'a Arc<str> {
-        match self {
-            Self::Gateway => view.own_namespace(),
-            Self::Tenant(namespace) => namespace,
-        }
-    }
-}
 
 /// The home of a connection's peer, as far as it is known without waiting.
 pub(crate) enum PeerHome {

@@ -9,6 +9,8 @@ spec:
       labels: {app: math}
       annotations:
         SlimFaas/Function: "true"
+        # Optional: keeps the results of queued calls for ten minutes.
+        SlimFaas/ResultTtlSeconds: "600"
     spec:
       containers:
         - name: math

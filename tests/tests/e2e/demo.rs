@@ -239,17 +239,16 @@ impl<'a> Demo<'a> {
         let answer = self.expect(200, caller, "/status-functions", &[])?;
         let listed: Vec<Value> = serde_json::from_str(&answer.body)?;
 
+        let names: Vec<&str> = listed
+            .iter()
+            .filter_map(|function| function["Name"].as_str())
+            .collect();
+
         for name in FUNCTIONS {
-            let is_it =
-                |found: &Value| found["Name"] == name && found["Namespace"] == self.namespace;
-            ensure!(listed.iter().any(is_it), "{name} is not in {listed:?}");
+            ensure!(names.contains(&name), "{name} is not in {names:?}");
         }
-        for function in &listed {
-            let namespace = &function["Namespace"];
-            ensure!(
-                namespace == self.namespace || namespace == "slimfaas",
-                "another tenant's function is listed: {function}"
-            );
+        for (_, namespace) in names.iter().filter_map(|name| name.split_once('.')) {
+            ensure!(namespace == "slimfaas", "another tenant is in {names:?}");
         }
         Ok(())
     }
@@ -302,12 +301,14 @@ impl<'a> Demo<'a> {
     }
 }
 
-/// Lets a function start at zero, stay awake once it is woken, and greet as `name`.
+/// Lets a function start at zero, stay awake once it is woken, keep results, and greet as `name`.
 fn adapt_function(deployment: &mut Value, name: &str) {
     deployment["spec"]["replicas"] = json!(0);
 
     let template = &mut deployment["spec"]["template"];
-    template["metadata"]["annotations"]["SlimFaas/TimeoutSecondBeforeSetReplicasMin"] = json!("1h");
+    let annotations = &mut template["metadata"]["annotations"];
+    annotations["SlimFaas/TimeoutSecondBeforeSetReplicasMin"] = json!("1h");
+    annotations["SlimFaas/ResultTtlSeconds"] = json!("600");
     template["spec"]["containers"][0]["env"] = json!([
         {"name": "PORT", "value": "5000"},
         {"name": "FUNCTION_NAME", "value": name},

@@ -18,9 +18,11 @@ Hooks by which a failed installation says why. Argo CD skips them, since it show
 
 {{- range $programs }}
 {{- if ne .image (dig "spec" "template" "spec" "containers" (list dict) .installed | first | dig "image" "") }}
-{{- $name := printf "%s-image-check" .name }}
+{{- /* Of a failed pod without a log, Helm prints only the name. */}}
+{{- $shortImage := regexReplaceAll "[^a-z0-9]+" (base .image | splitList "@" | first | lower) "-" }}
+{{- $name := print "pull-image-" $shortImage | trunc 63 | trimSuffix "-" }}
 {{- $container := dict "name" "image-check" "image" .image "command" (list .name "--version") }}
-{{- $pod := include "slimfaas.hookPod" (dict "root" $ "name" $name "container" $container) | fromYaml }}
+{{- $pod := include "slimfaas.hookPod" (dict "root" $ "name" "slimfaas-image-check" "container" $container) | fromYaml }}
 {{- range .pullSecrets }}
 {{- $secrets := append ($pod.spec.imagePullSecrets | default list) (dict "name" .) }}
 {{- $_ := set $pod.spec "imagePullSecrets" (uniq $secrets) }}

@@ -83,13 +83,13 @@ fn wrong_images_and_a_missing_storage_class_install_nothing() -> Result<()> {
     check_failure("persistence.storageClass=absent", &causes)?;
     check_nothing_installed(&start)?;
 
-    check_failure("image.tag=absent", &["slimfaas-image-check", "PULL"])?;
+    check_failure("image.tag=absent", &["pull-image-slimfaas-absent failed"])?;
     check_nothing_installed(&start)?;
     Renderer::find()?.uninstall_with(NAMESPACE, &["--no-hooks"])?;
 
     check_failure(
         "agent.image.tag=absent",
-        &["slimfaas-agent-image-check", "PULL"],
+        &["pull-image-slimfaas-agent-absent failed"],
     )?;
     check_nothing_installed(&start)?;
     check_correction(&start)

@@ -328,10 +328,6 @@ fn unauthorized_callers_get_404() -> Result<()> {
             fixture.exact("GET", &format!("/job-schedules/{name}"), "")?,
             NOT_FOUND
         );
-        assert_eq!(
-            fixture.exact("GET", &format!("/job/{name}"), "")?,
-            NOT_FOUND
-        );
         let some = "0190a6b0-0000-7000-8000-000000000001";
         assert_eq!(
             fixture.exact("DELETE", &format!("/job/{name}/{some}"), "")?,
@@ -346,6 +342,12 @@ fn unauthorized_callers_get_404() -> Result<()> {
             NOT_FOUND
         );
     }
+    assert_eq!(
+        fixture.exact("GET", "/job/closed", "")?,
+        json("200 OK", 2, "[]"),
+        "local mode hides no list from its own machine"
+    );
+    assert_eq!(fixture.exact("GET", "/job/absent", "")?, NOT_FOUND);
     assert_eq!(
         fixture.send_as_admin("POST", "/job/closed", "{}")?.status,
         202

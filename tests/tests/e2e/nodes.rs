@@ -66,7 +66,8 @@ impl Partition {
         // After a short partition, the node has no taint yet, but may get one until its kubelet has
         // connected again.
         let read_lease = || cluster.get("kube-node-lease", "lease", &self.node);
-        let stale = read_lease()?;
+        // A node that has only just joined has no Lease yet.
+        let stale = read_lease().unwrap_or_default();
         wait("the kubelet renews its Lease", TIMEOUT, || {
             Ok((read_lease()? != stale).then_some(()))
         })?;

@@ -117,10 +117,12 @@ fn a_node_that_never_starts_its_agent_is_named_and_does_not_block_the_uninstall(
     };
     // Only the agent tolerates the taint.
     let node = AddedNode::add(&["example.com/broken:NoSchedule"])?;
-    let _partition = Partition::start(&node.name)?;
+    let partition = Partition::start(&node.name)?;
 
     check_failure("replicas=3", &[&format!("the agent on {}", node.name)])?;
 
     Renderer::find()?.uninstall(NAMESPACE)?;
+    drop(partition);
+    drop(node);
     start.check_no_programs_left()
 }

@@ -40,6 +40,9 @@ spec:
           - path: "/job/"
             pathType: Prefix
             backend: {service: {name: slimfaas, port: {name: http}}}
+          - path: "/job-schedules"
+            pathType: Prefix
+            backend: {service: {name: slimfaas, port: {name: http}}}
           - path: "/wake-function"
             pathType: Prefix
             backend: {service: {name: slimfaas, port: {name: http}}}

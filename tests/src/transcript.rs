@@ -3,8 +3,8 @@
 //!
 //! - A command starts with `$ `, continues after a backslash, and must succeed.
 //! - In its output, `…` stands for any text, and a duration such as `6s`, `4 min` or
-//!   `a few seconds` for any duration. A measurement such as `45%` or `0.01` stands for any other.
-//!   Spacing and line breaks are ignored.
+//!   `a few seconds` for any duration. In a row of measurements, which has a percentage, each
+//!   number stands for any number. Spacing and line breaks are ignored.
 //! - A command that ends with `&` stays in the background. The next one starts when it has printed
 //!   its output.
 //! - A command that only shows the current state ([`STATE_QUERIES`]) is repeated until its output
@@ -34,8 +34,6 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(1);
 const WILDCARD: char = '…';
 /// The word that replaces each duration before a comparison.
 const DURATION: &str = "<duration>";
-/// The word that replaces each percentage and each decimal fraction.
-const MEASUREMENT: &str = "<measurement>";
 
 /// A Markdown page, or a part of one.
 pub struct Page(String);
@@ -261,7 +259,7 @@ fn matches(shown: &str, printed: &str) -> bool {
 /// Separates words by single spaces, and replaces durations and measurements with placeholders.
 fn normalize(text: &str) -> String {
     let mut words: Vec<String> = Vec::new();
-    for word in text.split_whitespace() {
+    for word in text.lines().flat_map(words_without_measurements) {
         let bare = word.trim_end_matches(['.', ',', ':']);
         let duration = format!("{DURATION}{}", &word[bare.len()..]);
 
@@ -276,12 +274,6 @@ fn normalize(text: &str) -> String {
         }
     }
 
-    for word in &mut words {
-        if is_measurement(word) {
-            MEASUREMENT.clone_into(word);
-        }
-    }
-
     // `slimfaas` describes short durations without a number.
     words
         .join(" ")
@@ -293,12 +285,18 @@ fn is_number(word: &str) -> bool {
     !word.is_empty() && word.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'.'))
 }
 
-/// Recognizes `45%` and `0.01`, but neither a count nor a version.
-fn is_measurement(word: &str) -> bool {
-    match word.strip_suffix('%') {
-        Some(number) => is_number(number),
-        None => is_number(word) && word.trim_end_matches('.').matches('.').count() == 1,
-    }
+/// Returns the words of a line. If it has a percentage, its numbers are replaced with zero.
+fn words_without_measurements(line: &str) -> impl Iterator<Item = &str> {
+    let is_percentage = |word: &str| word.strip_suffix('%').is_some_and(is_number);
+    let is_measured = line.split_whitespace().any(is_percentage);
+
+    line.split_whitespace().map(move |word| {
+        if is_measured && (is_number(word) || is_percentage(word)) {
+            "0"
+        } else {
+            word
+        }
+    })
 }
 
 /// Recognizes the ages that kubectl prints, such as `6s` and `2m3s`.
@@ -321,8 +319,8 @@ mod tests {
         check("Asleep for a few seconds.", "Asleep for 1 min.", true);
         check("Just fell asleep.", "Asleep for 10 s.", true);
         check("…\ndone", "done", true);
-        check("45% 0.01", "0% 12.50", true);
-        check("0.1.0", "0.2.0", false);
+        check("Dry 5 min 74% 1 0.01", "Dry 50 s 0% 0 0.00", true);
+        check("74%\n1", "74%\n2", false);
         check("200", "404", false);
         check("", "warning", false);
         check("a … b", "a b c", false);

@@ -97,6 +97,7 @@ ingress:
     - {path: /events, pathType: Exact}
     # Some controllers match a prefix by characters. Without the slash, they would also route /jobs/status, which lists private jobs.
     - {path: /job/, pathType: Prefix}
+    - {path: /job-schedules, pathType: Prefix}
     - {path: /wake-function, pathType: Prefix}
     - {path: /wake-functions, pathType: Exact}
     - {path: /status-function, pathType: Prefix}

@@ -289,6 +289,8 @@ impl<'a> Demo<'a> {
             Ok(Some(()))
         })?;
 
+        self.expect(200, outside, &format!("/job-schedules/{PUBLIC_JOB}"), &[])?;
+        self.expect(404, outside, &format!("/job-schedules/{PRIVATE_JOB}"), &[])?;
         for options in [&body[..], &[]] {
             let private = self.call(outside, &format!("/job/{PRIVATE_JOB}"), options)?;
             let absent = self.expect(404, outside, "/job/absent", options)?;

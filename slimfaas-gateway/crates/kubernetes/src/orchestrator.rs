@@ -262,7 +262,19 @@ impl CallerIndex for KubeOrchestrator {
     }
 
     fn is_tenant(&self, namespace: &str) -> bool {
-        namespace != self.options.namespace && !self.index().namespaces.is_foreign(namespace)
+        let index = self.index();
+        if namespace == self.options.namespace || index.namespaces.is_foreign(namespace) {
+            return false;
+        }
+        if !index.namespaces.is_dry(namespace) {
+            return true;
+        }
+
+        // A dry run must not redirect calls: neither those to the gateway's namespace, nor those to
+        // the functions of a namespace that had opted in before.
+        let view = self.registry.view();
+        let mut members = view.functions_in(namespace).iter();
+        members.any(|member| member.spec.has_routes)
     }
 
     fn awaits_tenant_addresses(&self) -> bool {

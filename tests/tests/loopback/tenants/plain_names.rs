@@ -161,7 +161,11 @@ fn no_route_falls_through_to_the_gateways_namespace() -> Result<()> {
 
     let jobs = installation.listed_names(SHOP, "GET /jobs/status")?;
     assert_eq!(jobs, ["common.own", "orders"]);
-    assert!(installation.text(SHOP, "GET /")?.contains("/common.own/"));
+    assert!(
+        installation
+            .text(SHOP, "GET /")?
+            .contains("?wake=common.own")
+    );
     assert!(
         installation
             .text(SHOP, "GET /openapi.json")?
@@ -211,6 +215,34 @@ fn a_pod_of_a_namespace_that_is_not_evaluable_keeps_its_namespace() -> Result<()
 
     let answer = installation.send(SHOP, "GET /function/api/", "")?;
     assert_eq!(answer.status, 503, "{}", answer.text());
+    Ok(())
+}
+
+#[test]
+fn a_dry_run_redirects_no_plain_name() -> Result<()> {
+    let mut installation = Installation::start(&[])?;
+    let _own = installation.add_running("api.own", json!({}))?;
+    let _shop = installation.add_running("api.shop", json!({}))?;
+
+    for name in ["shop", "unserved"] {
+        let annotations = json!({"SlimFaas/Group": name, "SlimFaas/DryRun": "true"});
+        let metadata = json!({
+            "name": name, "uid": name, "labels": {"served": "yes"}, "annotations": annotations,
+        });
+        installation
+            .api
+            .add_object("namespaces", json!({"metadata": metadata}));
+    }
+    installation.wait("both dry runs have begun", || {
+        let log = installation.gateway.log();
+        Ok(log.contains("serving it now namespace=unserved"))
+    })?;
+
+    assert_eq!(installation.text(SHOP, "GET /function/api/")?, "api.shop");
+    assert_eq!(
+        installation.text(UNSERVED, "GET /function/api/")?,
+        "api.own"
+    );
     Ok(())
 }
 

@@ -48,8 +48,11 @@ spec:
 {{- end }}
 {{- end }}
 
-{{- /* Only until the release has worked once. An upgrade replaces one agent after the other, which may take longer than Helm waits. */}}
-{{- if or (not $gateways) (lookup "batch/v1" "Job" .Release.Namespace "slimfaas-wait-ready") }}
+{{- /*
+Only until the release has worked once. An upgrade replaces one agent after the other, which may take longer than Helm waits.
+The Service tells, because runbooks delete the StatefulSet, and the new one may be unready until their next step.
+*/}}
+{{- if or (not (lookup "v1" "Service" .Release.Namespace "slimfaas")) (lookup "batch/v1" "Job" .Release.Namespace "slimfaas-wait-ready") }}
 {{- $command := list "slimfaas" "wait-ready" (print "--namespace=" .Release.Namespace) }}
 {{- if .Subcharts.agent }}
 {{- $command = append $command (print "--agent-namespace=" .Values.agent.namespace) }}

@@ -111,7 +111,7 @@ fn store_months(plane: &ControlPlane, namespaces: &[Value]) -> Result<Value> {
 
 fn wait_for_save(plane: &ControlPlane) -> Result<()> {
     wait("a report that ends with the installation", || {
-        Ok(plane.get(STORED)?["metadata"]["ownerReferences"][0]["kind"] == "StatefulSet")
+        Ok(plane.get(STORED)?["metadata"]["ownerReferences"][0]["kind"] == "Service")
     })
 }
 

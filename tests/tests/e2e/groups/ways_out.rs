@@ -27,7 +27,7 @@ pub(super) fn helm_restores_what_a_release_drops(scenario: &Application<'_>) -> 
     wait_asleep(&app)?;
 
     // Without their ClusterRole, the new gateways could not restore the namespace themselves.
-    upgrade(&gateway, &["clusterWide=false"])?;
+    upgrade(&gateway, &["clusterWide=false,agent.enabled=false"])?;
     Site::FIRST.wait_restored(&app)?;
 
     upgrade(&gateway, &[&cluster_wide])?;

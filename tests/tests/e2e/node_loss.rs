@@ -127,7 +127,7 @@ impl NodeLossScenario {
         let address = self.gateway_on(&self.nodes[0])?;
         let answer = http1::post(address, "/async-function/slow/", b"")?;
         ensure!(answer.status == 503, "{} {}", answer.status, answer.text());
-        ensure!(answer.text().contains("persistence.enabled=true"));
+        ensure!(answer.text().contains("#change-the-storage"));
         Ok(())
     }
 

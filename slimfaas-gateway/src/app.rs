@@ -406,7 +406,6 @@ impl Foundation {
             registry: Arc::clone(&source.registry),
             wake: Arc::new(self.wake.clone()),
             connector: Arc::new(UpstreamConnector::new(config.skips_tls_verification)),
-            fast_path: config.fast_path,
             waiting_page: config.waiting_page.clone(),
 
             // Authentication and authorization.
@@ -785,9 +784,10 @@ fn spawn_thread(
     Ok(receiver)
 }
 
-/// Returns the limit of idle connections to functions. They take memory too, most of all with TLS.
+/// Returns the limit of idle connections to functions. Each keeps hyper's buffers, and so takes
+/// almost as much memory as a client's connection.
 fn idle_upstream_max(gateway: &Gateway) -> usize {
     let process_limit = ProcessResources::of_process().idle_upstream_max();
-    let limit = process_limit.min(gateway.admission.state().limit);
+    let limit = process_limit.min(gateway.admission.state().limit / 4);
     usize::try_from(limit).unwrap_or(usize::MAX)
 }

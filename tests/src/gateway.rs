@@ -20,9 +20,6 @@ const LOCAL_PORTS: u16 = 24;
 /// `Host` names that the suites send; a local gateway rejects all others.
 const HOSTS: &str = "[gateway, h, jobs, compat]";
 
-/// Environment variable that disables the fast path of all gateways when it is `false`.
-const FAST_PATH: &str = "SLIMFAAS_FAST_PATH";
-
 /// Deadline for a gateway to reach an expected state on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -227,9 +224,6 @@ impl Gateway {
     ) -> Result<Self> {
         let dashboard = loopback(reserve_ports(1)?);
         command.env("SlimFaas__Dashboard__Port", dashboard.port().to_string());
-        if let Some(fast_path) = std::env::var_os(FAST_PATH) {
-            command.env("SlimFaas__FastPath", fast_path);
-        }
 
         let server = Server::start("gateway", &mut command, address, scratch.path())?;
         Ok(Self {

@@ -61,14 +61,18 @@ pub fn in_repository(binary: &Path) -> Command {
 }
 
 /// Builds `binaries` with a Cargo profile; returns the path of the first.
-pub(crate) fn build_optimized(profile: &str, binaries: &[&str]) -> Result<PathBuf> {
+///
+/// # Errors
+/// When the build fails.
+pub fn build_optimized(profile: &str, binaries: &[&str]) -> Result<PathBuf> {
     let mut build = cargo(&["build", "--profile", profile]);
     for binary in binaries {
         let package = match *binary {
             "slimfaas" => "slimfaas-gateway",
+            "bare-proxy" => "slimfaas-bench",
             other => other,
         };
-        build.args(["--package", package]);
+        build.args(["--package", package, "--bin", binary]);
     }
 
     // The variable replaces the flags of `.cargo/config.toml`, which only tests need.

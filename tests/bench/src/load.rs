@@ -18,7 +18,7 @@ use xtask::interrupts;
 use crate::http2::{self, ServerFrame};
 use crate::process::{TIMEOUT, content_length};
 
-/// Buffer size in bytes; it fits a 64 KiB body with its head.
+/// Initial buffer size in bytes; it fits a 64 KiB body with its head.
 const BUFFER_BYTES: usize = 80 * 1024;
 /// Range and precision of the recorded latencies.
 const LATENCY_MAX_NANOS: u64 = 60_000_000_000;
@@ -333,6 +333,11 @@ impl LoadConnection {
     fn advance(&mut self, mut on_response: impl FnMut(Duration)) -> Result<()> {
         self.send()?;
         loop {
+            // A response is parsed when it is complete, so the buffer must hold all of it.
+            if self.received_bytes == self.read_buffer.len() {
+                self.read_buffer.resize(2 * self.received_bytes, 0);
+            }
+
             let free_bytes = self.read_buffer.len() - self.received_bytes;
             let read_bytes = match self
                 .stream

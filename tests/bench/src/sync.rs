@@ -8,7 +8,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use clap::{Args, ValueEnum};
 use xtask::binaries::{Build, gateway_binary};
-use xtask::packages;
+use xtask::cargo::build_optimized;
+use xtask::{packages, tools};
 
 use crate::load::{BenchLoad, CONNECTION_CLOSE, HttpExchange, Protocol};
 use crate::measure::{BenchCase, BenchTarget, compare, memory, print_table, write_json};
@@ -19,6 +20,8 @@ const WARMUP: Duration = Duration::from_millis(700);
 /// Delay before idle memory is read.
 const SETTLE: Duration = Duration::from_secs(1);
 const LARGE: usize = 64 * 1024;
+const HUGE: usize = 1024 * 1024;
+const CHUNKED: usize = 4 * 1024;
 /// Concurrent streams on each connection of [`Shape::Multiplexed`].
 const STREAMS: usize = 8;
 /// The function with a concurrency limit that is never reached.
@@ -56,11 +59,13 @@ enum Shape {
     Small,
     /// GET, 64 KiB down
     Download,
+    /// GET, 1 MiB down
+    Huge,
     /// POST, 64 KiB up
     Upload,
     /// POST, 1 KiB up
     Post,
-    /// GET, chunked response
+    /// GET, chunked response of 4 KiB
     Chunked,
     /// GET, %20 in the path
     Encoded,
@@ -91,12 +96,17 @@ impl Shape {
     }
 
     fn protocol(self, proxy: Proxy) -> Protocol {
-        let download_bytes = if self == Self::Download { LARGE } else { 64 };
+        let download_bytes = match self {
+            Self::Chunked => CHUNKED,
+            Self::Download => LARGE,
+            Self::Huge => HUGE,
+            _ => 64,
+        };
         let path = proxy.path("", download_bytes);
 
         let mut http = HttpExchange::get(&path, download_bytes);
         match self {
-            Self::Small | Self::Download => {}
+            Self::Small | Self::Download | Self::Huge => {}
             Self::Upload => http.upload_bytes = LARGE,
             Self::Post => http.upload_bytes = 1024,
             Self::Chunked => http.path = proxy.path("/chunked", download_bytes),
@@ -155,6 +165,9 @@ enum Proxy {
     Direct,
     Nginx,
     Haproxy,
+    Traefik,
+    /// A bare proxy with hyper on both sides, and one worker
+    Hyper,
     Gateway,
     /// The gateway, with a concurrency limit that is never reached
     #[strum(serialize = "gateway, limited")]
@@ -178,7 +191,9 @@ impl Proxy {
     /// Returns the path below `directory` whose response has `bytes` bytes.
     fn path(self, directory: &str, bytes: usize) -> String {
         match self {
-            Self::Direct | Self::Nginx | Self::Haproxy => format!("{directory}/{bytes}"),
+            Self::Direct | Self::Nginx | Self::Haproxy | Self::Traefik => {
+                format!("{directory}/{bytes}")
+            }
             _ => format!("/function/bench{directory}/{bytes}"),
         }
     }
@@ -254,6 +269,8 @@ impl<'a> SyncBench<'a> {
             Proxy::Haproxy => {
                 self.start_proxy(proxy, |port| haproxy(self.dir, port, function, self.cores))
             }
+            Proxy::Traefik => self.start_proxy(proxy, |port| traefik(self, port)),
+            Proxy::Hyper => self.start_proxy(proxy, |port| bare_proxy(self, port)),
             Proxy::Gateway => self.start_gateway(proxy, &[]),
             Proxy::GatewayLimited => {
                 let settings = [("MOCK_KUBERNETES_FUNCTIONS", LIMITED_FUNCTION.to_owned())];
@@ -321,6 +338,8 @@ impl<'a> SyncBench<'a> {
         let addresses = match (&protocol, target.kind) {
             // The function only speaks HTTP/1.1.
             (Protocol::Http2 { .. }, Proxy::Direct) => return None,
+            // The bare proxy routes only by path.
+            (_, Proxy::Hyper) if shape == Shape::Host => return None,
             (Protocol::Http2 { .. }, Proxy::Nginx) => vec![loopback(self.nginx_http2_port)],
             _ => target.addresses.clone(),
         };
@@ -437,6 +456,45 @@ backend function
     let mut command = BenchProcess::command("haproxy");
     // `-db` keeps HAProxy in the foreground.
     command.arg("-db").arg("-f").arg(file);
+    Ok(command)
+}
+
+/// Writes Traefik's route to the bench's directory, and returns the command that runs it.
+fn traefik(bench: &SyncBench<'_>, port: u16) -> Result<Command> {
+    let binary = tools::dir()?.join("bin/traefik");
+    ensure!(
+        binary.is_file(),
+        "Traefik is not installed; run `cargo xtask tools` or use --only"
+    );
+
+    let route = format!(
+        "http:
+  routers:
+    bench: {{rule: 'PathPrefix(`/`)', service: bench}}
+  services:
+    bench: {{loadBalancer: {{servers: [url: 'http://127.0.0.1:{}']}}}}
+",
+        bench.function_port
+    );
+    let file = bench.dir.join("traefik-route.yaml");
+    std::fs::write(&file, route)?;
+
+    let mut command = BenchProcess::command(binary);
+    command
+        .arg(format!("--entryPoints.public.address=127.0.0.1:{port}"))
+        .arg(format!("--providers.file.filename={}", file.display()))
+        .arg("--global.checkNewVersion=false")
+        .env("GOMAXPROCS", bench.cores.to_string());
+    Ok(command)
+}
+
+/// Builds the bare proxy with the profile of releases, and returns the command that runs it.
+fn bare_proxy(bench: &SyncBench<'_>, port: u16) -> Result<Command> {
+    ensure!(bench.cores == 1, "the bare proxy needs --cores 1");
+
+    let mut command = BenchProcess::command(build_optimized("dist", &["bare-proxy"])?);
+    command
+        .args([loopback(port), loopback(bench.function_port)].map(|address| address.to_string()));
     Ok(command)
 }
 

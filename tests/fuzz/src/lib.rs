@@ -9,10 +9,7 @@ pub mod annotations;
 pub mod kafka_records;
 pub mod log_records;
 pub mod objects;
-mod oracle;
 pub mod paths;
-pub mod requests;
-pub mod responses;
 pub mod triggers;
 
 #[cfg(test)]
@@ -87,13 +84,5 @@ mod tests {
         )*};
     }
 
-    replay!(
-        annotations,
-        kafka_records,
-        log_records,
-        paths,
-        requests,
-        responses,
-        triggers
-    );
+    replay!(annotations, kafka_records, log_records, paths, triggers);
 }

@@ -115,7 +115,6 @@ fn a_private_rule_covers_every_path_that_starts_with_its_text() -> Result<()> {
 fn only_reserved_headers_are_removed() -> Result<()> {
     let fixture = Fixture::start()?;
     for route in ROUTES {
-        // A reserved header takes the request off the fast path.
         for reserved in [
             "",
             "X-SlimFaas-Job: forged\r\nSlimFaas_Try_Number: forged\r\n",

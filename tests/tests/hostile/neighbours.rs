@@ -4,8 +4,7 @@
 //!
 //! The attack has phases, each of which lasts until it has reached its limit. The last one mixes
 //! everything. Nothing expires that soon, so an operator empties the attacker's share before each
-//! phase. The honest clients use every route throughout. The local mode has jobs but no fast path,
-//! so the attack also runs against a gateway with fixed functions.
+//! phase. The honest clients use every route throughout.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -18,7 +17,7 @@ use anyhow::{Context, Result, ensure};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::{Value, json};
 use slimfaas_tests::backend::Backend;
-use slimfaas_tests::gateway::{Fixed, Gateway};
+use slimfaas_tests::gateway::Gateway;
 use slimfaas_tests::http1::{Answer, Connection, header};
 use slimfaas_tests::process::Scratch;
 use slimfaas_tests::random::Random;
@@ -121,18 +120,7 @@ fn serve_function(stream: &TcpStream, first_head: &str) -> Result<()> {
     }
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Mode {
-    Local,
-    Fixed,
-}
-
-fn start_gateway(
-    mode: Mode,
-    backend: &Backend,
-    scratch: &Scratch,
-    scale: &Scale,
-) -> Result<Gateway> {
+fn start_gateway(backend: &Backend, scratch: &Scratch, scale: &Scale) -> Result<Gateway> {
     let url = format!("http://{}", backend.address);
     let annotations = |event: &str| {
         json!({
@@ -160,19 +148,6 @@ fn start_gateway(
         ("SlimFaas__Limits__MemoryBytes", "256MiB"),
         ("SlimFaas__Store__VolumeBytes", &volume),
     ];
-
-    if mode == Mode::Fixed {
-        let store = scratch.path().join("store");
-        std::fs::create_dir(&store)?;
-        let mut fixed = Fixed::new().set("SlimFaas__Store__Directory", store.display());
-        for (name, annotations) in functions {
-            fixed = fixed.function(name, &url, &annotations);
-        }
-        for (name, value) in environment {
-            fixed = fixed.set(name, value);
-        }
-        return fixed.start_ready();
-    }
 
     let job = json!({
         "command": ["/bin/sh", "-c", "exec sleep 10000", "sh"],
@@ -505,7 +480,7 @@ impl Neighbour {
     const SCHEDULE: &'static str = r#"{"Schedule":"0 0 29 2 *"}"#;
 
     /// Stores an unread result, two dead letters, a delayed call and a schedule.
-    fn prepare(mode: Mode, client: ProxiedClient, function: &'static str) -> Result<Self> {
+    fn prepare(client: ProxiedClient, function: &'static str) -> Result<Self> {
         let mut neighbour = Self {
             client,
             function,
@@ -532,11 +507,9 @@ impl Neighbour {
         }
         neighbour.store(Self::SUCCESS, Self::DELAY)?;
 
-        if mode == Mode::Local {
-            let path = format!("/job-schedules/{function}-job");
-            let created = client.expect(201, &format!("POST {path}"), "", Self::SCHEDULE)?;
-            neighbour.schedule = Some(format!("{path}/{}", created_id(&created)?));
-        }
+        let path = format!("/job-schedules/{function}-job");
+        let created = client.expect(201, &format!("POST {path}"), "", Self::SCHEDULE)?;
+        neighbour.schedule = Some(format!("{path}/{}", created_id(&created)?));
         Ok(neighbour)
     }
 
@@ -740,16 +713,6 @@ fn run_phase(attack: &Attack<'_>, seed: u64, neighbours: &mut [Neighbour]) -> Re
     })
 }
 
-#[test]
-fn honest_clients_lose_nothing_to_a_client_that_tries_everything() -> Result<()> {
-    check_neighbours(Mode::Local)
-}
-
-#[test]
-fn honest_clients_lose_nothing_on_the_fast_path() -> Result<()> {
-    check_neighbours(Mode::Fixed)
-}
-
 /// Fills the attacker's share except for about 1 MiB. Keys alone would need over a million calls to
 /// fill a share of the chart's volume.
 fn leave_little_room(attacker: ProxiedClient) -> Result<()> {
@@ -772,7 +735,8 @@ fn leave_little_room(attacker: ProxiedClient) -> Result<()> {
     Ok(())
 }
 
-fn check_neighbours(mode: Mode) -> Result<()> {
+#[test]
+fn honest_clients_lose_nothing_to_a_client_that_tries_everything() -> Result<()> {
     let files = getrlimit(Resource::Nofile);
     let all_files = Rlimit {
         current: files.maximum,
@@ -793,13 +757,13 @@ fn check_neighbours(mode: Mode) -> Result<()> {
         let _ended = serve_function(&stream, head);
     })?;
     let scratch = Scratch::new("neighbours")?;
-    let mut gateway = start_gateway(mode, &backend, &scratch, &scale)?;
+    let mut gateway = start_gateway(&backend, &scratch, &scale)?;
     gateway.wait_for_metric("slimfaas_store_leads", &[], 1)?;
 
     let client = |address| ProxiedClient::new(gateway.address, address);
     let mut neighbours = [
-        Neighbour::prepare(mode, client(HONEST), "attacked").with_context(|| gateway.log())?,
-        Neighbour::prepare(mode, client("198.51.100.2"), "other").with_context(|| gateway.log())?,
+        Neighbour::prepare(client(HONEST), "attacked").with_context(|| gateway.log())?,
+        Neighbour::prepare(client("198.51.100.2"), "other").with_context(|| gateway.log())?,
     ];
     let attacker = client(ATTACKER);
 
@@ -818,10 +782,6 @@ fn check_neighbours(mode: Mode) -> Result<()> {
 
     let mut problems = Vec::new();
     for phase in PHASES {
-        if phase == Phase::Jobs && mode == Mode::Fixed {
-            continue;
-        }
-
         let delayed_call = reset_share(attacker)?;
         if phase == Phase::Keys {
             leave_little_room(attacker)?;

@@ -25,9 +25,6 @@ use slimfaas_tests::access::{
 };
 use slimfaas_tests::wait::wait_until;
 
-/// This header takes a request off the fast path.
-const HYPER: &str = "TE: trailers\r\n";
-
 const fn by_name(name: &'static str) -> Way {
     way(name, "/function/app", "")
 }
@@ -63,14 +60,12 @@ const SWITCHED_TCP: Way = way("switched-tcp", "", "").on(SwitchedService).over(T
 
 /// The ways on which the caller gets the function's response.
 const SYNCHRONOUS_WAYS: &[Way] = &[
-    by_name("fast"),
-    way("hyper", "/function/app", HYPER),
+    by_name("name"),
     way("qualified", "/function/app.demo", ""),
     by_name("http2").over(Http2),
     by_name("upgrade").over(Upgrade),
     by_name("token").with_role(Administrator),
-    by_host("host-fast", ""),
-    by_host("host-hyper", HYPER),
+    by_host("host", ""),
     by_host("host-http2", "").over(Http2),
     by_host("host-upgrade", "").over(Upgrade),
     way("proxied", "", "").on(ProxiedService),
@@ -122,13 +117,12 @@ const BROADCAST_WAYS: &[Way] = &[
     way("dashboard-anonymous-event", "/publish-event/broadcast", "").on(Dashboard),
 ];
 
-const QUEUED: Way = way("queued-fast", "/async-function/app", "");
+const QUEUED: Way = way("queued", "/async-function/app", "");
 const STORED_EVENT: Way = way("stored-event", "/publish-event/stored", "");
 
 const STORED_WAYS: &[Way] = &[
     way("delayed", "/async-function/app", "SlimFaas-Delay: 1\r\n"),
     QUEUED,
-    way("queued-hyper", "/async-function/app", HYPER),
     way("queued-qualified", "/async-function/app.demo", ""),
     way(
         "ordered",

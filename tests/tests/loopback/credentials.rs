@@ -19,7 +19,7 @@ const VIEWER: &str = "s3cr3t-viewer-viewer-viewer-viewer";
 const SECRET: &str = "s3cr3t";
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-fn start(backend: &Backend, dir: &Scratch, fast_path: bool) -> Result<Gateway> {
+fn start(backend: &Backend, dir: &Scratch) -> Result<Gateway> {
     std::fs::write(dir.path().join("admin"), ADMIN)?;
     std::fs::write(dir.path().join("viewer"), VIEWER)?;
     let annotations = json!({ "SlimFaas/SubscribeEvents": "paid", "SlimFaas/OpenApi": "none" });
@@ -37,7 +37,6 @@ fn start(backend: &Backend, dir: &Scratch, fast_path: bool) -> Result<Gateway> {
             "SlimFaas__ViewerTokenFile",
             dir.path().join("viewer").display(),
         )
-        .set("SlimFaas__FastPath", fast_path)
         .start_ready()
 }
 
@@ -50,62 +49,60 @@ fn send(address: SocketAddr, line: &str, headers: &str) -> Result<Answer> {
 
 #[test]
 fn functions_receive_no_token_of_the_gateway_or_its_sign_on_proxy() -> Result<()> {
-    for fast_path in [true, false] {
-        let (backend, dir) = (Backend::start(|_| ok(""))?, Scratch::new("credentials")?);
-        let gateway = start(&backend, &dir, fast_path)?;
-        let dashboard = format!("Authorization: Bearer {ADMIN}\r\nSlimFaas-Dashboard: 1");
-        let cases = [
-            (
-                gateway.address,
-                format!("Authorization: Bearer {ADMIN}"),
-                None,
-            ),
-            (
-                gateway.address,
-                format!("AUTHORIZATION: bearer  {VIEWER}"),
-                None,
-            ),
-            (
-                gateway.address,
-                format!("Authorization: Basic own\r\nAuthorization: {ADMIN}"),
-                None,
-            ),
-            (
-                gateway.address,
-                "Authorization: Bearer own".to_owned(),
-                Some("Bearer own"),
-            ),
-            (
-                gateway.dashboard,
-                format!("{dashboard}\r\nSlimFaas-Header-Authorization: Bearer {ADMIN}"),
-                None,
-            ),
-            (
-                gateway.dashboard,
-                format!("{dashboard}\r\nX-Forwarded-Access-Token: {SECRET}"),
-                None,
-            ),
-            (
-                gateway.dashboard,
-                format!("{dashboard}\r\nX-Amzn-Oidc-Data: {SECRET}"),
-                None,
-            ),
-        ];
-        for (number, (address, headers, expected)) in cases.into_iter().enumerate() {
-            for route in ["function/f", "async-function/f", "publish-event/paid"] {
-                let path = format!("/{number}/{route}");
-                let answer = send(address, &format!("POST /{route}{path}"), &headers)?;
-                assert!(answer.status < 300, "{path}: {answer:?}");
-                let find = || {
-                    Ok(backend
-                        .requests()
-                        .into_iter()
-                        .find(|request| request.target() == path))
-                };
-                let seen = eventually(&path, TIMEOUT, find)?;
-                assert!(!seen.head.contains(SECRET), "{}", seen.head);
-                assert_eq!(seen.header("authorization"), expected, "{path}");
-            }
+    let (backend, dir) = (Backend::start(|_| ok(""))?, Scratch::new("credentials")?);
+    let gateway = start(&backend, &dir)?;
+    let dashboard = format!("Authorization: Bearer {ADMIN}\r\nSlimFaas-Dashboard: 1");
+    let cases = [
+        (
+            gateway.address,
+            format!("Authorization: Bearer {ADMIN}"),
+            None,
+        ),
+        (
+            gateway.address,
+            format!("AUTHORIZATION: bearer  {VIEWER}"),
+            None,
+        ),
+        (
+            gateway.address,
+            format!("Authorization: Basic own\r\nAuthorization: {ADMIN}"),
+            None,
+        ),
+        (
+            gateway.address,
+            "Authorization: Bearer own".to_owned(),
+            Some("Bearer own"),
+        ),
+        (
+            gateway.dashboard,
+            format!("{dashboard}\r\nSlimFaas-Header-Authorization: Bearer {ADMIN}"),
+            None,
+        ),
+        (
+            gateway.dashboard,
+            format!("{dashboard}\r\nX-Forwarded-Access-Token: {SECRET}"),
+            None,
+        ),
+        (
+            gateway.dashboard,
+            format!("{dashboard}\r\nX-Amzn-Oidc-Data: {SECRET}"),
+            None,
+        ),
+    ];
+    for (number, (address, headers, expected)) in cases.into_iter().enumerate() {
+        for route in ["function/f", "async-function/f", "publish-event/paid"] {
+            let path = format!("/{number}/{route}");
+            let answer = send(address, &format!("POST /{route}{path}"), &headers)?;
+            assert!(answer.status < 300, "{path}: {answer:?}");
+            let find = || {
+                Ok(backend
+                    .requests()
+                    .into_iter()
+                    .find(|request| request.target() == path))
+            };
+            let seen = eventually(&path, TIMEOUT, find)?;
+            assert!(!seen.head.contains(SECRET), "{}", seen.head);
+            assert_eq!(seen.header("authorization"), expected, "{path}");
         }
     }
     Ok(())
@@ -116,7 +113,7 @@ fn dead_letters_hide_credentials_by_pattern() -> Result<()> {
     let backend =
         Backend::start(|_| keep("HTTP/1.1 400 Bad Request\r\ncontent-length: 0\r\n\r\n"))?;
     let dir = Scratch::new("credentials")?;
-    let gateway = start(&backend, &dir, true)?;
+    let gateway = start(&backend, &dir)?;
     let names = [
         "X-Api-Key",
         "X-Auth-Token",
@@ -153,7 +150,7 @@ fn dead_letters_hide_credentials_by_pattern() -> Result<()> {
 #[test]
 fn replacing_a_token_ends_its_streams() -> Result<()> {
     let (backend, dir) = (Backend::start(|_| ok(""))?, Scratch::new("credentials")?);
-    let gateway = start(&backend, &dir, true)?;
+    let gateway = start(&backend, &dir)?;
     let mut streams = Vec::new();
     for (address, file, token) in [
         (gateway.address, "viewer", VIEWER),

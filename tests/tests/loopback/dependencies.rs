@@ -81,27 +81,20 @@ fn frozen_and_running_functions_wait_for_a_sleeping_dependency() -> Result<()> {
         "{}",
         gateway.log()
     );
-    // Requests with a chunked body do not take the fast path.
-    let (empty, chunked) = (
-        "Content-Length: 0\r\n\r\n",
-        "Transfer-Encoding: chunked\r\n\r\n0\r\n\r\n",
-    );
-    for (route, body) in [
-        ("function/api", empty),
-        ("function/shop", empty),
-        ("function/shop", chunked),
-        ("async-function/shop", empty),
-        ("publish-event/sold", empty),
+    for route in [
+        "function/api",
+        "function/shop",
+        "async-function/shop",
+        "publish-event/sold",
     ] {
-        check_held(&gateway, route, body)
-            .with_context(|| format!("{route} {body:?}\n{}", gateway.log()))?;
+        check_held(&gateway, route).with_context(|| format!("{route}\n{}", gateway.log()))?;
     }
     Ok(())
 }
 
 /// Sends a request while `sql` sleeps, and checks that `sql` is ready when the function handles the
 /// request.
-fn check_held(gateway: &Gateway, route: &str, body: &str) -> Result<()> {
+fn check_held(gateway: &Gateway, route: &str) -> Result<()> {
     wait_until_stopped(gateway, "sql")?;
     eventually("shop is frozen", LIMIT, || {
         Ok(history(gateway, "shop")?["Reason"]
@@ -113,7 +106,7 @@ fn check_held(gateway: &Gateway, route: &str, body: &str) -> Result<()> {
     witness.set_nonblocking(true)?;
     let mut connection = Connection::open(gateway.address)?;
     connection.send(format!(
-        "POST /{route}/call?url=http://{}/ HTTP/1.1\r\nHost: h\r\n{body}",
+        "POST /{route}/call?url=http://{}/ HTTP/1.1\r\nHost: h\r\nContent-Length: 0\r\n\r\n",
         witness.local_addr()?
     ))?;
     let (mut call, _) = eventually("the function handles the request", LIMIT, || {

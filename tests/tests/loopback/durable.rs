@@ -27,9 +27,6 @@ const LIMIT: Duration = Duration::from_secs(90);
 /// A credential, without which a repeated request with a short key gets no `Location`.
 const ALICE: &str = "Authorization: Bearer alice\r\n";
 
-/// Headers for the fast path, and for hyper's.
-const BOTH_PATHS: [&str; 2] = ["", "TE: trailers\r\n"];
-
 /// Responds to `/{status}/{bytes}` with that status and as many bytes.
 fn sized(request: &Request) -> Reply {
     let mut numbers = request
@@ -193,18 +190,14 @@ fn result_has_its_location_without_the_address_of_the_replica() -> Result<()> {
 fn outside_callers_can_forge_neither_a_report_nor_a_schedule() -> Result<()> {
     let (backend, dir) = (Backend::start(sized)?, Scratch::new("store")?);
     let gateway = configured(&backend, &dir, json!({}))?.start_ready()?;
-    for path in BOTH_PATHS {
-        let forged = format!(
-            "{path}SlimFaas-Scheduled-At: 2020-01-01T00:00:00Z\r\nSlimFaas-Call-State: Failed\r\n"
-        );
-        let call = store(&gateway, "/202", &forged)?;
-        eventually("the 202", LIMIT, || {
-            Ok((json(&gateway.get(&call)?)?["State"] == "Accepted").then_some(()))
-        })?;
-        let report = format!("/async-function-callback/f/{}/success", id_of(&call));
-        assert_eq!(send(gateway.address, "POST", &report, "", "")?.status, 404);
-        assert_eq!(json(&gateway.get(&call)?)?["State"], "Accepted");
-    }
+    let forged = "SlimFaas-Scheduled-At: 2020-01-01T00:00:00Z\r\nSlimFaas-Call-State: Failed\r\n";
+    let call = store(&gateway, "/202", forged)?;
+    eventually("the 202", LIMIT, || {
+        Ok((json(&gateway.get(&call)?)?["State"] == "Accepted").then_some(()))
+    })?;
+    let report = format!("/async-function-callback/f/{}/success", id_of(&call));
+    assert_eq!(send(gateway.address, "POST", &report, "", "")?.status, 404);
+    assert_eq!(json(&gateway.get(&call)?)?["State"], "Accepted");
     for request in backend.requests() {
         assert_eq!(
             ["slimfaas-scheduled-at", "slimfaas-call-state"].map(|name| request.header(name)),
@@ -294,37 +287,32 @@ fn other_callers_can_neither_read_nor_end_a_call() -> Result<()> {
 }
 
 #[test]
-fn same_key_stores_one_call_on_either_path_and_with_any_size() -> Result<()> {
+fn same_key_stores_one_call_of_any_size() -> Result<()> {
     let (backend, dir) = (Backend::start(sized)?, Scratch::new("store")?);
     let gateway = configured(&backend, &dir, json!({}))?.start_ready()?;
     for (key, body) in [("small", "b".to_owned()), ("large", "b".repeat(300_000))] {
-        let call = |path, method, target, body: &str| {
+        let call = |method, target, body: &str| {
             send(
                 gateway.address,
                 method,
                 target,
-                &format!("{path}{ALICE}Idempotency-Key: {key}\r\n"),
+                &format!("{ALICE}Idempotency-Key: {key}\r\n"),
                 body,
             )
         };
-        let first = location(&call("", "POST", "/async-function/f/a", &body)?)?;
+        let first = location(&call("POST", "/async-function/f/a", &body)?)?;
         wait(&gateway, &first)?;
-        for path in BOTH_PATHS {
-            let again = call(path, "POST", "/async-function/f/a", &body)?;
-            assert_eq!(
-                (location(&again)?, again.header("idempotent-replayed")),
-                (first.clone(), Some("true"))
-            );
-            assert_eq!(call(path, "PUT", "/async-function/f/a", &body)?.status, 422);
-            assert_eq!(
-                call(path, "POST", "/async-function/f/a?b", &body)?.status,
-                422
-            );
-            assert_eq!(
-                call(path, "POST", "/async-function/f/a", &body.replace('b', "c"))?.status,
-                422
-            );
-        }
+        let again = call("POST", "/async-function/f/a", &body)?;
+        assert_eq!(
+            (location(&again)?, again.header("idempotent-replayed")),
+            (first.clone(), Some("true"))
+        );
+        assert_eq!(call("PUT", "/async-function/f/a", &body)?.status, 422);
+        assert_eq!(call("POST", "/async-function/f/a?b", &body)?.status, 422);
+        assert_eq!(
+            call("POST", "/async-function/f/a", &body.replace('b', "c"))?.status,
+            422
+        );
     }
     let keys: Vec<_> = backend
         .requests()
@@ -332,7 +320,7 @@ fn same_key_stores_one_call_on_either_path_and_with_any_size() -> Result<()> {
         .map(|request| request.header("idempotency-key").map(str::to_owned))
         .collect();
     assert_eq!(keys, ["small", "large"].map(|key| Some(key.to_owned())));
-    gateway.wait_for_metric("slimfaas_async_duplicates_total", &[], 4)?;
+    gateway.wait_for_metric("slimfaas_async_duplicates_total", &[], 2)?;
     gateway.wait_for_metric("slimfaas_bodies", &[], 0)
 }
 
@@ -375,15 +363,13 @@ fn bad_header_is_named_and_nothing_is_stored() -> Result<()> {
         "SlimFaas-Ordering-Key: a\r\nSlimFaas-Ordering-Key: b",
         "X-Callback-Url: https://b.test/",
     ] {
-        for path in BOTH_PATHS {
-            let answer = post(&gateway, "/", &format!("{path}{header}\r\n"))?;
-            let (name, _) = header.split_once(':').context("a header")?;
-            assert!(
-                answer.status == 400 && answer.text().contains(name),
-                "{header}: {}",
-                answer.text()
-            );
-        }
+        let answer = post(&gateway, "/", &format!("{header}\r\n"))?;
+        let (name, _) = header.split_once(':').context("a header")?;
+        assert!(
+            answer.status == 400 && answer.text().contains(name),
+            "{header}: {}",
+            answer.text()
+        );
     }
     gateway.wait_for_metric("slimfaas_store_queued_bytes", &[], 0)
 }

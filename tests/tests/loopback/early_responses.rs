@@ -134,10 +134,8 @@ fn synchronous_uploads_continue_after_the_response() -> Result<()> {
     for protocol in PROTOCOLS {
         let function = EarlyFunction::start(protocol, 3600)?;
         let mut connection = Connection::open(function.gateway.address)?;
-        // The fast path, hyper for a single request, and hyper for the rest of the connection.
         for (headers, body) in [
             (format!("Content-Length: {BYTES}"), &body),
-            (format!("Content-Length: {BYTES}\r\nTE: trailers"), &body),
             ("Transfer-Encoding: chunked".to_owned(), &chunked),
         ] {
             connection.send(format!(

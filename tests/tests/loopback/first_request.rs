@@ -66,21 +66,18 @@ fn only_held_requests_that_are_safe_are_repeated() -> Result<()> {
     let gateway = start(&dir, false)?;
 
     let mut held = Vec::new();
-    // HTTP/1.0 does not take the fast path.
-    for version in ["1.1", "1.0"] {
-        for (request, body, expected) in [
-            ("GET /502", "", (200, "3")),
-            ("GET /503", "", (200, "3")),
-            ("GET /504", "", (200, "3")),
-            ("GET /500", "", (500, "1")),
-            ("GET /503", "query", (503, "1")),
-            ("POST /503", "", (503, "1")),
-            ("POST /503", "order", (503, "1")),
-            ("DELETE /503", "", (503, "1")),
-        ] {
-            let line = format!("{request}/{} HTTP/{version}", held.len());
-            held.push((send(&gateway, &line, "", body)?, line, expected));
-        }
+    for (request, body, expected) in [
+        ("GET /502", "", (200, "3")),
+        ("GET /503", "", (200, "3")),
+        ("GET /504", "", (200, "3")),
+        ("GET /500", "", (500, "1")),
+        ("GET /503", "query", (503, "1")),
+        ("POST /503", "", (503, "1")),
+        ("POST /503", "order", (503, "1")),
+        ("DELETE /503", "", (503, "1")),
+    ] {
+        let line = format!("{request}/{} HTTP/1.1", held.len());
+        held.push((send(&gateway, &line, "", body)?, line, expected));
     }
     gateway.wait_for_metric("slimfaas_function_requests_waiting", &[], held.len() as u64)?;
     std::fs::write(dir.path().join("gate"), "")?;
@@ -90,7 +87,7 @@ fn only_held_requests_that_are_safe_are_repeated() -> Result<()> {
         assert_eq!((answer.status, &*answer.text()), expected, "{line}");
     }
     assert_eq!(gateway.get("/function/app/503/warm")?.status, 503);
-    gateway.wait_for_metric("slimfaas_sync_retries_total", &[], 12)
+    gateway.wait_for_metric("slimfaas_sync_retries_total", &[], 6)
 }
 
 #[test]

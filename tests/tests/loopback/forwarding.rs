@@ -494,7 +494,6 @@ fn pages_of_other_origins_may_call() -> Result<()> {
     Ok(())
 }
 
-/// Requests on one connection alternate between the fast path and hyper.
 #[test]
 fn all_kinds_of_requests_follow_each_other() -> Result<()> {
     let backend =
@@ -563,20 +562,17 @@ fn all_kinds_of_requests_follow_each_other() -> Result<()> {
 }
 
 #[test]
-fn a_client_that_leaves_after_a_part_of_another_request_is_noticed() -> Result<()> {
+fn a_client_that_leaves_cancels_its_call() -> Result<()> {
     let backend = Backend::raw(|stream, _| {
         // Never answers; ends when the gateway closes the connection.
         let _closed = (&stream).read(&mut [0]);
     })?;
     let gateway = Fixed::at(backend.address).start()?;
     let mut connection = Connection::open(gateway.address)?;
-    connection.send("GET /function/f/ HTTP/1.1\r\nHost: h\r\n\r\nG")?;
+    connection.send("GET /function/f/ HTTP/1.1\r\nHost: h\r\n\r\n")?;
     eventually("the function is called", LIMIT, || {
         Ok((backend.accepted() == 1).then_some(()))
     })?;
-    std::thread::sleep(Duration::from_millis(50));
-    connection.send("ET")?;
-    std::thread::sleep(Duration::from_millis(50));
     drop(connection);
     eventually("the function's connection is closed", LIMIT, || {
         Ok((backend.closed() == 1).then_some(()))

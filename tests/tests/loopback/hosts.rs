@@ -321,20 +321,12 @@ fn redirects_do_not_name_the_replica() -> Result<()> {
             ("kept", json!({"SlimFaas/PreserveHost": "true"})),
         ],
     )?;
-    // `TE` keeps a request off the fast path.
-    for headers in ["", "TE: trailers\r\n"] {
-        for (name, expected) in [
-            ("plain", "/function/plain/items/"),
-            ("kept", "http://h/function/kept/items/"),
-        ] {
-            let answer = send(
-                &gateway,
-                &format!("GET /function/{name}/items"),
-                "h",
-                headers,
-            )?;
-            assert_eq!(answer.header("location"), Some(expected));
-        }
+    for (name, expected) in [
+        ("plain", "/function/plain/items/"),
+        ("kept", "http://h/function/kept/items/"),
+    ] {
+        let answer = send(&gateway, &format!("GET /function/{name}/items"), "h", "")?;
+        assert_eq!(answer.header("location"), Some(expected));
     }
     Ok(())
 }

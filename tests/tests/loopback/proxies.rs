@@ -43,7 +43,7 @@ fn pod(kind: &str, owner: &str, host: u8) -> Value {
 
 impl Installation {
     #[expect(clippy::too_many_lines, reason = "one fixture")]
-    fn start(option: &str, value: bool) -> Result<Self> {
+    fn start(hides_private_functions: bool) -> Result<Self> {
         let (api, dir) = (ApiServer::start()?, Scratch::new("proxies")?);
         let annotations = json!({
             "SlimFaas/Function": "true", "SlimFaas/ReplicasMin": "1", "SlimFaas/DefaultVisibility": "Private",
@@ -128,7 +128,7 @@ impl Installation {
             )
             .set("SlimFaas__JobsConfiguration", jobs)
             .set("SlimFaas__TrustedProxies", "127.0.0.14,127.0.0.16/30")
-            .set(option, value)
+            .set("SlimFaas__HidePrivateFunctions", hides_private_functions)
             .start()?;
         let installation = Self {
             gateway,
@@ -159,80 +159,78 @@ impl Installation {
 
 #[test]
 fn declared_proxies_are_external_and_others_are_reported() -> Result<()> {
-    for fast_path in [true, false] {
-        let installation = Installation::start("SlimFaas__FastPath", fast_path)?;
-        let mut failures = Vec::new();
-        for (host, headers, is_internal) in [
-            (INSIDER, "", true),
-            (TRAEFIK, FORWARDED, false),
-            (UNTRUSTED, "", false),
-            (UNTRUSTED_JOB, "", false),
-            (DECLARED, "", false),
-            (IN_DECLARED_NETWORK, "X-Forwarded-Proto: http\r\n", true),
-            (IN_DECLARED_NETWORK, FORWARDED, false),
-            (IN_DECLARED_NETWORK, "Forwarded: for=192.0.2.7\r\n", false),
-            (IN_DECLARED_NETWORK, "X-Real-IP: 192.0.2.7\r\n", false),
+    let installation = Installation::start(false)?;
+    let mut failures = Vec::new();
+    for (host, headers, is_internal) in [
+        (INSIDER, "", true),
+        (TRAEFIK, FORWARDED, false),
+        (UNTRUSTED, "", false),
+        (UNTRUSTED_JOB, "", false),
+        (DECLARED, "", false),
+        (IN_DECLARED_NETWORK, "X-Forwarded-Proto: http\r\n", true),
+        (IN_DECLARED_NETWORK, FORWARDED, false),
+        (IN_DECLARED_NETWORK, "Forwarded: for=192.0.2.7\r\n", false),
+        (IN_DECLARED_NETWORK, "X-Real-IP: 192.0.2.7\r\n", false),
+    ] {
+        for (line, status) in [
+            ("GET /function/secret/", 200),
+            ("POST /async-function/secret/", 202),
+            ("POST /publish-event/paid/", 204),
+            ("GET /job-schedules/secret-job", 200),
+            ("GET /async-functions/secret/queue", 200),
+            ("GET /status-function/secret/history", 200),
+            ("GET /data/dead-letters", 200),
+            ("GET /debug/store", 200),
         ] {
-            for (line, status) in [
-                ("GET /function/secret/", 200),
-                ("POST /async-function/secret/", 202),
-                ("POST /publish-event/paid/", 204),
-                ("GET /job-schedules/secret-job", 200),
-                ("GET /async-functions/secret/queue", 200),
-                ("GET /status-function/secret/history", 200),
-                ("GET /data/dead-letters", 200),
-                ("GET /debug/store", 200),
-            ] {
-                let (found, expected) = (
-                    installation.send(host, line, headers)?.status,
-                    if is_internal { status } else { 404 },
-                );
-                if found != expected {
-                    failures.push(format!(
-                        "{line} from {host} with {headers:?}: {found}, expected {expected}"
-                    ));
-                }
+            let (found, expected) = (
+                installation.send(host, line, headers)?.status,
+                if is_internal { status } else { 404 },
+            );
+            if found != expected {
+                failures.push(format!(
+                    "{line} from {host} with {headers:?}: {found}, expected {expected}"
+                ));
             }
         }
-        assert!(failures.is_empty(), "fast path: {fast_path}: {failures:#?}");
-        assert!(
-            installation
-                .send(TRAEFIK, "GET /status-functions", "")?
-                .text()
-                .contains("secret")
-        );
-
-        for _ in 0..3 {
-            assert_eq!(
-                installation
-                    .send(INSIDER, "GET /function/secret/", FORWARDED)?
-                    .status,
-                200
-            );
-        }
+    }
+    assert!(failures.is_empty(), "{failures:#?}");
+    assert!(
         installation
-            .gateway
-            .wait_for_log("a private request that demo/web forwarded")?;
-        let is_event =
-            |target: &String| target.starts_with("/apis/events.k8s.io/") && !target.contains('=');
-        eventually("an Event", TIMEOUT, || {
-            Ok(installation.api.requests().into_iter().find(is_event))
-        })?;
+            .send(TRAEFIK, "GET /status-functions", "")?
+            .text()
+            .contains("secret")
+    );
+
+    for _ in 0..3 {
         assert_eq!(
             installation
-                .gateway
-                .log()
-                .matches("accepted a private request")
-                .count(),
-            1
+                .send(INSIDER, "GET /function/secret/", FORWARDED)?
+                .status,
+            200
         );
     }
+    installation
+        .gateway
+        .wait_for_log("a private request that demo/web forwarded")?;
+    let is_event =
+        |target: &String| target.starts_with("/apis/events.k8s.io/") && !target.contains('=');
+    eventually("an Event", TIMEOUT, || {
+        Ok(installation.api.requests().into_iter().find(is_event))
+    })?;
+    assert_eq!(
+        installation
+            .gateway
+            .log()
+            .matches("accepted a private request")
+            .count(),
+        1
+    );
     Ok(())
 }
 
 #[test]
 fn option_hides_private_functions_and_jobs_from_external_callers() -> Result<()> {
-    let installation = Installation::start("SlimFaas__HidePrivateFunctions", true)?;
+    let installation = Installation::start(true)?;
     let (report, token) = (
         "Prefer: return=representation\r\n",
         format!("Authorization: Bearer {TOKEN}\r\n"),
@@ -277,7 +275,7 @@ fn option_hides_private_functions_and_jobs_from_external_callers() -> Result<()>
 
 /// Starts a gateway that declares no proxy, and watches all namespaces. Its function `shop` has no
 /// pod, so its calls stay queued. Traefik runs in a namespace that is not served.
-fn start_without_declared_proxies(fast_path: bool) -> Result<Installation> {
+fn start_without_declared_proxies() -> Result<Installation> {
     let api = ApiServer::start()?;
     let dir = Scratch::new("proxies")?;
 
@@ -309,7 +307,6 @@ fn start_without_declared_proxies(fast_path: bool) -> Result<Installation> {
             "SlimFaas__Store__Directory",
             dir.path().join("store").display(),
         )
-        .set("SlimFaas__FastPath", fast_path)
         .start_ready()?;
     Ok(Installation {
         gateway,
@@ -323,31 +320,29 @@ fn only_a_recognized_ingress_controller_names_its_clients() -> Result<()> {
     const CALL: &str = "POST /async-function/shop/";
     const CLIENTS: &str = "GET /async-functions/shop/clients";
 
-    for fast_path in [true, false] {
-        let installation = start_without_declared_proxies(fast_path)?;
-        eventually("the first call is stored", TIMEOUT, || {
-            let answer = installation.send(INSIDER, CALL, "X-Forwarded-For: 192.0.2.1\r\n")?;
-            Ok((answer.status == 202).then_some(()))
-        })
-        .with_context(|| installation.gateway.log())?;
+    let installation = start_without_declared_proxies()?;
+    eventually("the first call is stored", TIMEOUT, || {
+        let answer = installation.send(INSIDER, CALL, "X-Forwarded-For: 192.0.2.1\r\n")?;
+        Ok((answer.status == 202).then_some(()))
+    })
+    .with_context(|| installation.gateway.log())?;
 
-        // The client has forged the address of an internal caller, and the controller adds its own.
-        let forwarded = "X-Forwarded-For: 127.0.0.10, 192.0.2.2\r\n";
-        assert_eq!(installation.send(TRAEFIK, CALL, forwarded)?.status, 202);
+    // The client has forged the address of an internal caller, and the controller adds its own.
+    let forwarded = "X-Forwarded-For: 127.0.0.10, 192.0.2.2\r\n";
+    assert_eq!(installation.send(TRAEFIK, CALL, forwarded)?.status, 202);
 
-        let clients = installation.send(INSIDER, CLIENTS, "")?.text();
-        for (address, is_client) in [
-            ("127.0.0.10", true),
-            ("192.0.2.1", false),
-            ("127.0.0.11", false),
-            ("192.0.2.2", true),
-        ] {
-            assert_eq!(clients.contains(address), is_client, "{address}: {clients}");
-        }
-
-        // The address chooses the share, and grants nothing else.
-        let as_insider = installation.send(TRAEFIK, CLIENTS, "X-Forwarded-For: 127.0.0.10\r\n")?;
-        assert_eq!(as_insider.status, 404);
+    let clients = installation.send(INSIDER, CLIENTS, "")?.text();
+    for (address, is_client) in [
+        ("127.0.0.10", true),
+        ("192.0.2.1", false),
+        ("127.0.0.11", false),
+        ("192.0.2.2", true),
+    ] {
+        assert_eq!(clients.contains(address), is_client, "{address}: {clients}");
     }
+
+    // The address chooses the share, and grants nothing else.
+    let as_insider = installation.send(TRAEFIK, CLIENTS, "X-Forwarded-For: 127.0.0.10\r\n")?;
+    assert_eq!(as_insider.status, 404);
     Ok(())
 }

@@ -301,46 +301,43 @@ fn a_surplus_response_reaches_no_client() -> Result<()> {
 /// the next client.
 #[test]
 fn closes_the_connection_after_a_body_that_may_stay_unread() -> Result<()> {
-    for fast_path in [true, false] {
-        let backend = Backend::start(|_| ok(""))?;
-        let closing = json!({ "SlimFaas/CloseAfterRequestBody": "true" });
-        let gateway = Fixed::at(backend.address)
-            .function("closing", format!("http://{}", backend.address), &closing)
-            .set("SlimFaas__FastPath", fast_path)
-            .start()?;
-        // One connection stays on one core, and so with one pool.
-        let mut connection = Connection::open(gateway.address)?;
-        for (method, name, body, closes) in [
-            ("GET", "f", HIDDEN, true),
-            ("HEAD", "f", HIDDEN, true),
-            ("DELETE", "f", HIDDEN, true),
-            ("OPTIONS", "f", HIDDEN, true),
-            ("GET", "f", "", false),
-            ("POST", "f", HIDDEN, false),
-            ("POST", "closing", HIDDEN, true),
-            ("POST", "closing", "", false),
-        ] {
-            backend.forget();
-            let head = format!(
-                "{method} /function/{name}/ HTTP/1.1\r\nHost: h\r\nContent-Length: {}",
-                body.len()
-            );
-            for _ in 0..2 {
-                connection.send(format!("{head}\r\n\r\n{body}"))?;
-                assert_eq!(client::status_of(&connection.head()?)?, 200, "{head}");
-            }
-            let seen = backend.requests();
-            assert_eq!(seen[0].body, body.as_bytes(), "{head}");
-            assert_eq!(
-                seen[0].header("connection"),
-                closes.then_some("close"),
-                "{head}"
-            );
-            assert!(
-                !closes || seen[0].connection != seen[1].connection,
-                "{head}"
-            );
+    let backend = Backend::start(|_| ok(""))?;
+    let closing = json!({ "SlimFaas/CloseAfterRequestBody": "true" });
+    let gateway = Fixed::at(backend.address)
+        .function("closing", format!("http://{}", backend.address), &closing)
+        .start()?;
+    // One connection stays on one core, and so with one pool.
+    let mut connection = Connection::open(gateway.address)?;
+    for (method, name, body, closes) in [
+        ("GET", "f", HIDDEN, true),
+        ("HEAD", "f", HIDDEN, true),
+        ("DELETE", "f", HIDDEN, true),
+        ("OPTIONS", "f", HIDDEN, true),
+        ("GET", "f", "", false),
+        ("POST", "f", HIDDEN, false),
+        ("POST", "closing", HIDDEN, true),
+        ("POST", "closing", "", false),
+    ] {
+        backend.forget();
+        let head = format!(
+            "{method} /function/{name}/ HTTP/1.1\r\nHost: h\r\nContent-Length: {}",
+            body.len()
+        );
+        for _ in 0..2 {
+            connection.send(format!("{head}\r\n\r\n{body}"))?;
+            assert_eq!(client::status_of(&connection.head()?)?, 200, "{head}");
         }
+        let seen = backend.requests();
+        assert_eq!(seen[0].body, body.as_bytes(), "{head}");
+        assert_eq!(
+            seen[0].header("connection"),
+            closes.then_some("close"),
+            "{head}"
+        );
+        assert!(
+            !closes || seen[0].connection != seen[1].connection,
+            "{head}"
+        );
     }
     Ok(())
 }

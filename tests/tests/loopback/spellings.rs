@@ -11,11 +11,11 @@ use super::gateway::{Fixed, Gateway};
 
 const TOKEN: &str = "loopback-loopback-loopback-loopback";
 
-/// A target as a client sends it, and as the function receives it.
-const RAW: &str = r#"/a{b}"c"|^`<d>?filter={"a":1}|^`<e>"#;
-const RECEIVED: &str = r#"/a{b}"c"|^%60%3Cd%3E?filter={%22a%22:1}|^`%3Ce%3E"#;
+/// A target with every character that a browser leaves unescaped although RFC 3986 forbids it (URL
+/// standard, "percent-encode sets").
+const FROM_BROWSER: &str = r"/a[b]|^?filter={a:[1]}|^`\";
 
-fn start(backend: &Backend, dir: &Scratch, has_fast_path: bool) -> Result<Gateway> {
+fn start(backend: &Backend, dir: &Scratch) -> Result<Gateway> {
     let token_file = dir.path().join("token");
     std::fs::write(&token_file, TOKEN)?;
     let annotations = json!({
@@ -26,7 +26,6 @@ fn start(backend: &Backend, dir: &Scratch, has_fast_path: bool) -> Result<Gatewa
     Fixed::new()
         .function("app", format!("http://{}", backend.address), &annotations)
         .set("SlimFaas__FunctionDomains", "apps.example")
-        .set("SlimFaas__FastPath", has_fast_path)
         .set("SlimFaas__Store__Directory", dir.path().display())
         .set("SlimFaas__AdminTokenFile", token_file.display())
         .start_ready()
@@ -36,7 +35,7 @@ fn start(backend: &Backend, dir: &Scratch, has_fast_path: bool) -> Result<Gatewa
 fn own_routes_accept_a_trailing_slash() -> Result<()> {
     let backend = Backend::start(|_| ok(""))?;
     let dir = Scratch::new("store")?;
-    let gateway = start(&backend, &dir, true)?;
+    let gateway = start(&backend, &dir)?;
     let headers = format!(
         "Host: h\r\nAuthorization: Bearer {TOKEN}\r\nce-specversion: 1.0\r\nce-id: 1\r\n\
          ce-source: /tests\r\nce-type: paid\r\n"
@@ -83,50 +82,48 @@ fn own_routes_accept_a_trailing_slash() -> Result<()> {
 }
 
 #[test]
-fn unescaped_characters_reach_the_function_but_no_private_path() -> Result<()> {
-    // This body looks like a request, and must stay as it is.
-    let body = format!("GET {RAW} HTTP/1.1\r\n\r\n");
-    let length = body.len();
-    let framings = [
-        format!("Content-Length: {length}\r\n\r\n{body}"),
-        format!("Transfer-Encoding: chunked\r\n\r\n{length:x}\r\n{body}\r\n0\r\n\r\n"),
-    ];
+fn what_a_browser_leaves_unescaped_reaches_the_function() -> Result<()> {
+    let backend = Backend::start(|_| ok(""))?;
+    let dir = Scratch::new("store")?;
+    let gateway = start(&backend, &dir)?;
 
-    for has_fast_path in [true, false] {
-        let backend = Backend::start(|_| ok(""))?;
-        let dir = Scratch::new("store")?;
-        let gateway = start(&backend, &dir, has_fast_path)?;
-
-        // All requests share a connection, so that each follows the body of another.
-        let mut connection = Connection::open(gateway.address)?;
-        for framing in &framings {
-            for (host, prefix, status) in [
-                ("h", "/function/app", 200),
-                ("app.apps.example", "", 200),
-                ("h", "/async-function/app", 202),
-                ("h", "/publish-event/paid", 204),
-            ] {
-                connection.send(format!(
-                    "POST {prefix}{RAW} HTTP/1.1\r\nHost: {host}\r\n{framing}"
-                ))?;
-                assert_eq!(connection.answer()?.status, status, "{host}{prefix}");
-            }
-        }
-        for request in backend.wait_for_requests(8)? {
-            assert_eq!(request.target(), RECEIVED);
-            // The backend records a chunked body with its framing.
-            let received = String::from_utf8_lossy(&request.body);
-            assert!(received.contains(&body), "{received}");
-        }
-
-        for path in ["/admin?\"", "/admin`", "/`/../admin", "/<x>/y", "/%3Cx>"] {
-            assert_eq!(
-                gateway.get(format!("/function/app{path}"))?.status,
-                404,
-                "{path}"
-            );
-        }
-        assert_eq!(backend.requests().len(), 8);
+    let mut connection = Connection::open(gateway.address)?;
+    for (host, prefix, status) in [
+        ("h", "/function/app", 200),
+        ("app.apps.example", "", 200),
+        ("h", "/async-function/app", 202),
+        ("h", "/publish-event/paid", 204),
+    ] {
+        connection.send(format!(
+            "POST {prefix}{FROM_BROWSER} HTTP/1.1\r\nHost: {host}\r\n\r\n"
+        ))?;
+        assert_eq!(connection.answer()?.status, status, "{host}{prefix}");
     }
+
+    for request in backend.wait_for_requests(4)? {
+        assert_eq!(request.target(), FROM_BROWSER);
+    }
+    Ok(())
+}
+
+#[test]
+fn rejects_what_a_browser_escapes() -> Result<()> {
+    let backend = Backend::start(|_| ok(""))?;
+    let dir = Scratch::new("store")?;
+    let gateway = start(&backend, &dir)?;
+
+    for (path, status) in [
+        ("/a`", 400),
+        ("/<x>/y", 400),
+        ("/a?\"", 400),
+        ("/a?<", 400),
+        ("/a?>", 400),
+        // The private path, as a browser sends it.
+        ("/%3Cx%3E/y", 404),
+    ] {
+        let answer = gateway.get(format!("/function/app{path}"))?;
+        assert_eq!(answer.status, status, "{path}");
+    }
+    assert_eq!(backend.requests(), []);
     Ok(())
 }

@@ -71,9 +71,6 @@ impl TestPart {
                     steps.run("instructions per call", |step| {
                         count_instructions(step, &gateway)
                     });
-                    steps.run("suites without the fast path", |step| {
-                        runner.run_without_fast_path(step, &gateway)
-                    });
                     self.run_suites(steps, runner, &[COMPAT, "hostile", "protocol"]);
                 }
             }

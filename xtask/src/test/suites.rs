@@ -15,13 +15,6 @@ use super::debug_build::{self, DebugBuild};
 use super::steps::{Step, wrap};
 use super::targets::{COMPOSE, E2E, KERNEL, KIND};
 
-/// Tests of hostile, malformed and slow traffic, as a nextest filterset. Both HTTP paths must pass
-/// them. The `protocol` suite is not among them, since only hyper serves HTTP/2 and WebSocket.
-/// Neither are the attacks through the API server, which do not depend on the HTTP path.
-const BOTH_PATHS: &str = "binary(hostile) \
-    & not test(/^hostile::(budgets|failed_install|large_objects|records|report|token|wishes)::/) \
-    | binary(loopback) & test(/smuggling|hosts::|slowness|failures|visibility|streaming|https/)";
-
 /// Tests that need a cluster with a virtual machine, as a nextest filterset.
 const VM_TESTS: &str = "test(/^e2e::vm_node::/)";
 
@@ -104,15 +97,6 @@ impl SuiteRunner {
             tests = on_a_cluster(step, &tests, &[])?;
         }
         step.tests(&mut tests)
-    }
-
-    /// Runs [`BOTH_PATHS`] against gateways that serve every request with hyper.
-    pub(super) fn run_without_fast_path(&self, step: &Step, gateway: &Path) -> Result<()> {
-        let mut tests = self.nextest(gateway);
-        tests
-            .env("SLIMFAAS_FAST_PATH", "false")
-            .env_remove(STORM_SECONDS);
-        step.tests(tests.args(["--filterset", BOTH_PATHS]))
     }
 
     /// Runs the e2e tests of a nextest filterset on a cluster with these image `archives`.

@@ -40,8 +40,6 @@ pub struct Config {
     pub listen: Listen,
     /// Threads of the traffic plane, each with its own listeners and connection pools.
     pub traffic_threads: usize,
-    /// Enables the HTTP/1.1 fast path (`SlimFaas__FastPath`).
-    pub fast_path: bool,
     /// Proxies whose `X-Forwarded-For` names the client that a request is accounted to.
     pub trusted_proxies: Vec<IpNetwork>,
     /// Namespaces whose pods may be such proxies, besides the gateway's own.

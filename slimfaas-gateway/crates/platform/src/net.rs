@@ -200,16 +200,6 @@ pub fn listen_everywhere(port: u16) -> io::Result<TcpListener> {
     TcpListener::from_std(listener)
 }
 
-/// Queues the last `bytes` of a stream without sending them (`MSG_MORE`), so that they share a
-/// packet with the FIN of the shutdown that must follow. Returns how many were queued; a write of
-/// the rest reports any error.
-#[cfg(target_os = "linux")]
-pub fn queue_last(stream: &TcpStream, bytes: &[u8]) -> usize {
-    SockRef::from(stream)
-        .send_with_flags(bytes, libc::MSG_MORE | libc::MSG_NOSIGNAL)
-        .unwrap_or(0)
-}
-
 /// Limits the kernel's queues of a stream, in bytes, so that urgent data does not wait behind more
 /// than that.
 ///

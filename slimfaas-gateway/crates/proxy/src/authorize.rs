@@ -6,7 +6,7 @@
 //!
 //! | way in | decision | proof |
 //! |---|---|---|
-//! | call by prefix or host name, on either HTTP path | [`call`] | `AuthorizedCall` |
+//! | call by prefix or host name | [`call`] | `AuthorizedCall` |
 //! | asynchronous call, event | [`call`] | `AuthorizedCall` |
 //! | completion report | [`call`], then `queued::completion` | `Reporter` |
 //! | port of a Service | [`service`] | `ServiceAuthorization`, then `AuthorizedCall` |

@@ -2,7 +2,7 @@
 //!
 //! - [`sync_call`] serves a synchronous call, with the steps of [`web`] and [`retry`];
 //! - [`tcp`] relays a connection that is not HTTP;
-//! - [`dispatch`] tries endpoints for both and for the fast path, after [`wake`];
+//! - [`dispatch`] tries endpoints for both, after [`wake`];
 //! - [`repeat`] bridges the time in which a woken proxy has not noticed its backend;
 //! - [`held_caller`] ends the waits that would prevent a start;
 //! - [`waking_request`] records the cause of a wake for the history;

@@ -1,7 +1,7 @@
 //! The HTTP data path: the life of a request, from its head to its outcome.
 //!
-//! Start with `serve::serve_request`, which calls the stages in order. `fast_path` runs the same
-//! stages for common HTTP/1.1 calls without hyper.
+//! Start with `serve::serve_request`, which calls the stages in order. hyper speaks HTTP on both
+//! sides.
 //!
 //! | stage | purpose |
 //! |---|---|
@@ -16,7 +16,7 @@
 //! function to the [`GatewayApi`].
 //!
 //! The stages share `context` (the state of the gateway, of a core and of a connection), `client`
-//! (the limits of a client), `wire` (headers and buffers), [`budget`] and [`rejection`].
+//! (the limits of a client), `wire` (headers and frames), [`budget`] and [`rejection`].
 //!
 //! Invariants: a request never waits for the orchestrator's API, and cores share nothing but the
 //! [`Gateway`] and the [`Handlers`].
@@ -29,9 +29,7 @@ pub mod budget;
 mod client;
 mod context;
 pub mod events;
-mod fast_path;
 mod forward;
-pub mod fuzzing;
 mod gateway_api;
 pub mod queued;
 pub mod rejection;

@@ -1,4 +1,4 @@
-//! The life of a request that hyper has parsed: [`serve_request`] calls the stages in order.
+//! The life of a request: [`serve_request`] calls the stages in order.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -69,13 +69,7 @@ pub(crate) async fn serve_request(
     let version = head.version;
     let target = router::target_of(&head.uri);
     let body = ClientBody::new(body, version, &connection.activity);
-    let outcome = RequestOutcome::begin(
-        &connection,
-        &head.method,
-        version,
-        || target.path(),
-        &head.headers,
-    );
+    let outcome = RequestOutcome::begin(&connection, &head, target.path());
 
     // Route by host name and path.
     let function_host = match check_host(&connection, &head) {
@@ -155,8 +149,20 @@ pub(crate) async fn serve_request(
     if let Some(stream) = h2_stream {
         // Lets the connection abort this stream if the client reads it too slowly.
         response.body_mut().track_read_rate(stream);
+        detach_values(response.headers_mut());
     }
     response
+}
+
+/// Copies header values out of the buffer into which they were read. The HPACK table of an HTTP/2
+/// connection outlives the response, and each of its entries would pin a whole buffer.
+fn detach_values(headers: &mut HeaderMap) {
+    for value in headers.values_mut() {
+        if let Ok(mut copy) = HeaderValue::from_bytes(value.as_bytes()) {
+            copy.set_sensitive(value.is_sensitive());
+            *value = copy;
+        }
+    }
 }
 
 /// Checks the host and origin of a request, and returns its host name if that belongs to functions.

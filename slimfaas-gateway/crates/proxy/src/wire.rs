@@ -1,8 +1,4 @@
-//! HTTP details that connections of clients and to functions share: [`headers`], the [`date`], the
-//! read buffers of [`io`], [`h2_limits`], and the escaping of [`lenient_targets`].
+//! HTTP details that connections of clients and to functions share: [`headers`] and [`h2_limits`].
 
-pub(crate) mod date;
 pub(crate) mod h2_limits;
 pub mod headers;
-pub(crate) mod io;
-pub(crate) mod lenient_targets;

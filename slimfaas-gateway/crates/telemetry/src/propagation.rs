@@ -141,7 +141,7 @@ pub fn find_context(carrier: &dyn Carrier) -> Option<TraceContext> {
 
 /// Returns the headers that must be removed when `name` is set, since they describe the former
 /// span. Readers of B3 prefer the single header.
-pub fn superseded_by(name: &HeaderName) -> &'static [&'static str] {
+fn superseded_by(name: &HeaderName) -> &'static [&'static str] {
     if name == "x-b3-spanid" {
         &["b3", "x-b3-parentspanid"]
     } else {

@@ -28,9 +28,9 @@ fn callback_has_the_response_and_outlives_a_restart_and_an_outage() -> Result<()
         .start_ready()?;
     let cases = [(200, 5, "Succeeded"), (404, 200_000, "Failed")];
     let mut calls = Vec::new();
-    for ((status, bytes, _), path) in cases.into_iter().zip(BOTH_PATHS) {
+    for (status, bytes, _) in cases {
         let headers = format!(
-            "{path}Authorization: Bearer caller\r\n{}",
+            "Authorization: Bearer caller\r\n{}",
             callback(format!("{url}/7?a=b"))
         );
         calls.push(store(&gateway, &format!("/{status}/{bytes}"), &headers)?);
@@ -155,15 +155,10 @@ fn callback_to_a_function_has_the_permissions_of_the_caller() -> Result<()> {
     ] {
         assert_eq!(post(&gateway, "/", &callback(url))?.status, 400, "{url}");
     }
-    for (path, url) in BOTH_PATHS
-        .into_iter()
-        .zip(["/function/g/done", "/function/g/done"])
-    {
-        store(&gateway, "/200/3", &format!("{path}{}", callback(url)))?;
-    }
+    store(&gateway, "/200/3", &callback("/function/g/done"))?;
     assert!(
         receiver
-            .wait_for_requests(2)?
+            .wait_for_requests(1)?
             .iter()
             .all(|request| request.target() == "/done" && request.body == b"rrr")
     );
@@ -181,20 +176,17 @@ fn a_forged_host_makes_no_server_a_receiver() -> Result<()> {
         .start_ready()?;
 
     let host = server.address;
-    for http_path in BOTH_PATHS {
-        for path in [
-            "/function//any?a=b",
-            "/function/",
-            "/hooks/x",
-            "/function/f/x",
-        ] {
-            let url = callback(format!("http://{host}{path}"));
-            let request =
-                format!("POST /async-function/f/ HTTP/1.1\r\nHost: {host}\r\n{http_path}{url}\r\n");
+    for path in [
+        "/function//any?a=b",
+        "/function/",
+        "/hooks/x",
+        "/function/f/x",
+    ] {
+        let url = callback(format!("http://{host}{path}"));
+        let request = format!("POST /async-function/f/ HTTP/1.1\r\nHost: {host}\r\n{url}\r\n");
 
-            let answer = client::request(gateway.address, &request)?;
-            assert_eq!(answer.status, 400, "{path}");
-        }
+        let answer = client::request(gateway.address, &request)?;
+        assert_eq!(answer.status, 400, "{path}");
     }
     assert_eq!(server.requests(), []);
     Ok(())
@@ -328,12 +320,10 @@ fn callback_has_the_whole_trace_context() -> Result<()> {
     let lines = context.map(|(name, value)| format!("{name}: {value}\r\n"));
     let oversized = format!("uberctx-large: {}\r\n", "x".repeat(11_000));
 
-    for path in BOTH_PATHS {
-        let headers = format!("{path}{oversized}{}{}", lines.concat(), callback(&url));
-        store(&gateway, "/200/0", &headers)?;
-    }
+    let headers = format!("{oversized}{}{}", lines.concat(), callback(&url));
+    store(&gateway, "/200/0", &headers)?;
 
-    for request in receiver.wait_for_requests(2)? {
+    for request in receiver.wait_for_requests(1)? {
         for (name, value) in context {
             assert_eq!(request.header(name), Some(value));
         }

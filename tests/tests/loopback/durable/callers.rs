@@ -51,7 +51,7 @@ fn external_callers_neither_delay_nor_order_by_default() -> Result<()> {
     ];
     for option in options {
         for target in ["/async-function/f", "/publish-event/paid"] {
-            for extra in [BOTH_PATHS[0], BOTH_PATHS[1], ORIGIN] {
+            for extra in ["", ORIGIN] {
                 let headers = format!("{extra}{option}");
                 let answer = send(gateway.address, "POST", target, &headers, "body")?;
                 assert_denied(&answer, &format!("{target} {headers}"));
@@ -312,16 +312,14 @@ fn results_have_the_cors_policy_of_their_function() -> Result<()> {
             send(gateway.address, method, target, &headers, "")
         };
 
-        for path in BOTH_PATHS {
-            let accepted = post(&gateway, "/data", &format!("{path}{ORIGIN}"))?;
-            assert_eq!(accepted.header(ALLOW_ORIGIN), Some("*"), "{policy}");
+        let accepted = post(&gateway, "/data", ORIGIN)?;
+        assert_eq!(accepted.header(ALLOW_ORIGIN), Some("*"), "{policy}");
 
-            let call = location(&accepted)?;
-            for target in [format!("{call}/result"), call.clone()] {
-                let answer = from_page("GET", &target)?;
-                assert_eq!(answer.status, 200);
-                assert_eq!(answer.header(ALLOW_ORIGIN), by_gateway, "{policy} {target}");
-            }
+        let call = location(&accepted)?;
+        for target in [format!("{call}/result"), call.clone()] {
+            let answer = from_page("GET", &target)?;
+            assert_eq!(answer.status, 200);
+            assert_eq!(answer.header(ALLOW_ORIGIN), by_gateway, "{policy} {target}");
         }
 
         // A call without a response has only the gateway's data.
@@ -405,16 +403,14 @@ fn a_key_with_another_preserved_host_is_another_request() -> Result<()> {
     };
 
     let first = location(&call("Host: a.example\r\n")?)?;
-    for path in BOTH_PATHS {
-        for other in [
-            "Host: b.example\r\n",
-            "Host: a.example\r\nX-Forwarded-Host: b.example\r\n",
-        ] {
-            assert_eq!(call(&format!("{other}{path}"))?.status, 422, "{other}");
-        }
-        let retry = call(&format!("Host: A.example:80\r\nAccept: */*\r\n{path}"))?;
-        assert_eq!(location(&retry)?, first);
+    for other in [
+        "Host: b.example\r\n",
+        "Host: a.example\r\nX-Forwarded-Host: b.example\r\n",
+    ] {
+        assert_eq!(call(other)?.status, 422, "{other}");
     }
+    let retry = call("Host: A.example:80\r\nAccept: */*\r\n")?;
+    assert_eq!(location(&retry)?, first);
     Ok(())
 }
 
@@ -432,16 +428,14 @@ fn a_guessable_key_stores_one_call_from_any_address_and_reveals_no_location() ->
     let first = call(2, "Host: slimfaas-0.slimfaas\r\n")?;
     location(&first)?;
 
-    for path in BOTH_PATHS {
-        for (client, headers) in [
-            (2, "Host: slimfaas-1.slimfaas\r\n"),
-            (3, "Host: h\r\nContent-Type: text/plain\r\n"),
-            (2, "Host: h\r\nX-Forwarded-For: 192.0.2.1\r\n"),
-        ] {
-            let again = call(client, &format!("{headers}{path}"))?;
-            assert_eq!(element_id(&again)?, element_id(&first)?, "{headers}");
-            assert_eq!(again.header("location"), None);
-        }
+    for (client, headers) in [
+        (2, "Host: slimfaas-1.slimfaas\r\n"),
+        (3, "Host: h\r\nContent-Type: text/plain\r\n"),
+        (2, "Host: h\r\nX-Forwarded-For: 192.0.2.1\r\n"),
+    ] {
+        let again = call(client, headers)?;
+        assert_eq!(element_id(&again)?, element_id(&first)?, "{headers}");
+        assert_eq!(again.header("location"), None);
     }
     Ok(())
 }
@@ -470,15 +464,13 @@ fn a_retry_from_another_address_with_a_new_balancer_cookie_gets_its_location() -
             "AWSALB",
         ),
     ] {
-        let call = |client: u8, path: &str| {
-            let headers = format!("Host: h\r\n{proof}{path}Cookie: {cookies}={client}\r\n");
+        let call = |client: u8| {
+            let headers = format!("Host: h\r\n{proof}Cookie: {cookies}={client}\r\n");
             location(&post_from(&gateway, client, "/async-function/f", &headers)?)
         };
 
-        let first = call(2, "")?;
-        for path in BOTH_PATHS {
-            assert_eq!(call(3, path)?, first, "{proof} {cookies}");
-        }
+        let first = call(2)?;
+        assert_eq!(call(3)?, first, "{proof} {cookies}");
     }
     Ok(())
 }

@@ -53,18 +53,16 @@ fn no_route_ignores_a_header_in_silence() -> Result<()> {
             ("slimfaas-dealy", "1", Named),
             ("slimfaas-try-number", "1", Named),
         ] {
-            for path in BOTH_PATHS {
-                let headers = format!("{path}{name}: {value}\r\n");
-                let answer = send(gateway.address, "POST", target, &headers, "")?;
+            let headers = format!("{name}: {value}\r\n");
+            let answer = send(gateway.address, "POST", target, &headers, "")?;
 
-                let actual = match (answer.status, answer.header(IGNORED)) {
-                    (200..300, None) => Applied,
-                    (200..300, Some(ignored)) if ignored == name => Named,
-                    (400 | 403, None) => Rejected,
-                    _ => panic!("{target} {headers}{}", answer.head),
-                };
-                assert_eq!(actual, expected, "{target} {headers}");
-            }
+            let actual = match (answer.status, answer.header(IGNORED)) {
+                (200..300, None) => Applied,
+                (200..300, Some(ignored)) if ignored == name => Named,
+                (400 | 403, None) => Rejected,
+                _ => panic!("{target} {headers}{}", answer.head),
+            };
+            assert_eq!(actual, expected, "{target} {headers}");
         }
     }
     Ok(())
@@ -97,18 +95,12 @@ fn only_a_caller_that_can_fetch_a_result_keeps_one() -> Result<()> {
     let dir = Scratch::new("store")?;
     let gateway = start(&Backend::start(sized)?, &dir)?;
 
-    for path in BOTH_PATHS {
-        let answer = post(
-            &gateway,
-            "/",
-            &format!("{path}SlimFaas-Discard-Result: true\r\n"),
-        )?;
-        assert_eq!((answer.status, answer.header("location")), (202, None));
-    }
+    let answer = post(&gateway, "/", "SlimFaas-Discard-Result: true\r\n")?;
+    assert_eq!((answer.status, answer.header("location")), (202, None));
     send(gateway.address, "POST", "/publish-event/stored", "", "")?;
     store(&gateway, "/", "SlimFaas-Discard-Result: false\r\n")?;
 
-    gateway.wait_for_metric("slimfaas_async_succeeded_total", &[], 4)?;
+    gateway.wait_for_metric("slimfaas_async_succeeded_total", &[], 3)?;
     assert_eq!(gateway.metric("slimfaas_function_results", &[])?, 1);
     Ok(())
 }

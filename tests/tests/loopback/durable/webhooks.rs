@@ -43,23 +43,21 @@ fn a_redelivery_with_other_credentials_runs_once_and_gets_no_status_url() -> Res
     });
     let gateway = with_async(&backend, &dir, &section)?;
 
-    for (number, path) in BOTH_PATHS.iter().enumerate() {
-        let deliver = |secret: &str| {
-            let headers = format!(
-                "{path}X-GitHub-Delivery: {number}\r\nAuthorization: Bearer {secret}\r\n\
-                 X-Hub-Signature-256: {secret}\r\n"
-            );
-            post(&gateway, &format!("/200?token={secret}"), &headers)
-        };
+    let deliver = |secret: &str| {
+        let headers = format!(
+            "X-GitHub-Delivery: 1\r\nAuthorization: Bearer {secret}\r\n\
+             X-Hub-Signature-256: {secret}\r\n"
+        );
+        post(&gateway, &format!("/200?token={secret}"), &headers)
+    };
 
-        let first = location(&deliver("old")?)?;
-        let repeated = deliver("new")?;
-        assert_eq!(repeated.status, 202);
-        assert_eq!(repeated.header("idempotent-replayed"), Some("true"));
-        assert_eq!(repeated.header("location"), None);
-        wait(&gateway, &first)?;
-    }
-    assert_eq!(targets(&backend), ["/200?token=old"; 2]);
+    let first = location(&deliver("old")?)?;
+    let repeated = deliver("new")?;
+    assert_eq!(repeated.status, 202);
+    assert_eq!(repeated.header("idempotent-replayed"), Some("true"));
+    assert_eq!(repeated.header("location"), None);
+    wait(&gateway, &first)?;
+    assert_eq!(targets(&backend), ["/200?token=old"]);
     Ok(())
 }
 
@@ -94,21 +92,14 @@ fn every_delivery_has_its_time_of_arrival() -> Result<()> {
     let now = || chrono::DateTime::<chrono::Utc>::from(SystemTime::now()).timestamp_millis();
     let forged = "SlimFaas-Received-At: 2020-01-01T00:00:00Z\r\nSlimFaas_Received_At: 2020\r\n";
 
-    for (target, path, attempts) in [
-        ("/async-function/f", BOTH_PATHS[0], 2),
-        ("/async-function/f", BOTH_PATHS[1], 2),
-        ("/publish-event/stored", "", 2),
-        ("/publish-event/broadcast", "", 1),
+    for (target, attempts) in [
+        ("/async-function/f", 2),
+        ("/publish-event/stored", 2),
+        ("/publish-event/broadcast", 1),
     ] {
         backend.forget();
         let before = now();
-        send(
-            gateway.address,
-            "POST",
-            target,
-            &format!("{path}{forged}"),
-            "",
-        )?;
+        send(gateway.address, "POST", target, forged, "")?;
         let after = now();
 
         for request in backend.wait_for_requests(attempts)? {

@@ -75,34 +75,31 @@ fn a_context_in_any_format_crosses_every_hop() -> Result<()> {
     ];
 
     let mut parents = BTreeSet::new();
-    for fast_path in [true, false] {
-        let store = Scratch::new("store")?;
-        let mut gateway = exporting(&backend, &collector, &store)
-            .set("OTEL_PROPAGATORS", "b3,b3multi,jaeger,tracecontext,baggage")
-            .set("OTEL_TRACES_SAMPLER", "parentbased_always_off")
-            .set("SlimFaas__FunctionDomains", "localhost")
-            .set("SlimFaas__FastPath", fast_path)
-            .start_ready()?;
+    let store = Scratch::new("store")?;
+    let mut gateway = exporting(&backend, &collector, &store)
+        .set("OTEL_PROPAGATORS", "b3,b3multi,jaeger,tracecontext,baggage")
+        .set("OTEL_TRACES_SAMPLER", "parentbased_always_off")
+        .set("SlimFaas__FunctionDomains", "localhost")
+        .start_ready()?;
 
-        for headers in &formats {
-            for hop in hops {
-                let request = relay(&gateway, &backend, hop, headers)?;
+    for headers in &formats {
+        for hop in hops {
+            let request = relay(&gateway, &backend, hop, headers)?;
 
-                let span = request.header("x-b3-spanid").context("a span")?;
-                for (name, expected) in [
-                    ("traceparent", format!("00-{trace}-{span}-01")),
-                    ("b3", format!("{trace}-{span}-1")),
-                    ("x-b3-traceid", trace.clone()),
-                    ("uber-trace-id", format!("{trace}:{span}:0:1")),
-                ] {
-                    assert_eq!(request.header(name), Some(&*expected), "{hop:?} {headers}");
-                }
-                assert_eq!(request.head.matches("x-b3-spanid").count(), 1);
-                parents.insert(span.to_owned());
+            let span = request.header("x-b3-spanid").context("a span")?;
+            for (name, expected) in [
+                ("traceparent", format!("00-{trace}-{span}-01")),
+                ("b3", format!("{trace}-{span}-1")),
+                ("x-b3-traceid", trace.clone()),
+                ("uber-trace-id", format!("{trace}:{span}:0:1")),
+            ] {
+                assert_eq!(request.header(name), Some(&*expected), "{hop:?} {headers}");
             }
+            assert_eq!(request.head.matches("x-b3-spanid").count(), 1);
+            parents.insert(span.to_owned());
         }
-        gateway.terminate()?;
     }
+    gateway.terminate()?;
 
     eventually(
         "the function's parents are spans of the trace",

@@ -50,39 +50,37 @@ fn a_plain_name_means_the_namespace_of_an_internal_caller() -> Result<()> {
     const OWN_POD: u8 = 21;
     const UNTRUSTED: u8 = 22;
 
-    for fast_path in ["true", "false"] {
-        let mut installation = Installation::start(&[("SlimFaas__FastPath", fast_path)])?;
-        let mut untrusted = pod("shop", "DaemonSet", "edge", UNTRUSTED);
-        untrusted["metadata"]["annotations"] = json!({"SlimFaas/DefaultTrust": "Untrusted"});
-        installation.api.add_object("pods", untrusted);
-        installation
-            .api
-            .add_object("pods", pod("own", "DaemonSet", "client", OWN_POD));
-        let _own = installation.add_running("api.own", json!({}))?;
-        let _shop = installation.add_running("api.shop", json!({}))?;
-        let _rival = installation.add_running("api.rival", json!({}))?;
+    let mut installation = Installation::start(&[])?;
+    let mut untrusted = pod("shop", "DaemonSet", "edge", UNTRUSTED);
+    untrusted["metadata"]["annotations"] = json!({"SlimFaas/DefaultTrust": "Untrusted"});
+    installation.api.add_object("pods", untrusted);
+    installation
+        .api
+        .add_object("pods", pod("own", "DaemonSet", "client", OWN_POD));
+    let _own = installation.add_running("api.own", json!({}))?;
+    let _shop = installation.add_running("api.shop", json!({}))?;
+    let _rival = installation.add_running("api.rival", json!({}))?;
 
-        for (caller, headers, expected) in [
-            (SHOP, "", "api.shop"),
-            (SHOP, FORWARDED, "api.shop"),
-            (SHOP, "Origin: https://elsewhere.example\r\n", "api.shop"),
-            (RIVAL, "", "api.rival"),
-            (OWN_POD, "", "api.own"),
-            (UNTRUSTED, "", "api.own"),
-            (FALSE_INGRESS, "", "api.own"),
-            (UNSERVED, "", "api.own"),
-            (INGRESS, FORWARDED, "api.own"),
-            (EXTERNAL, "", "api.own"),
-        ] {
-            let answer = installation.send(caller, "GET /function/api/", headers)?;
-            assert_eq!(answer.text(), expected, "{caller} {headers}");
+    for (caller, headers, expected) in [
+        (SHOP, "", "api.shop"),
+        (SHOP, FORWARDED, "api.shop"),
+        (SHOP, "Origin: https://elsewhere.example\r\n", "api.shop"),
+        (RIVAL, "", "api.rival"),
+        (OWN_POD, "", "api.own"),
+        (UNTRUSTED, "", "api.own"),
+        (FALSE_INGRESS, "", "api.own"),
+        (UNSERVED, "", "api.own"),
+        (INGRESS, FORWARDED, "api.own"),
+        (EXTERNAL, "", "api.own"),
+    ] {
+        let answer = installation.send(caller, "GET /function/api/", headers)?;
+        assert_eq!(answer.text(), expected, "{caller} {headers}");
 
-            for id in ["api.own", "api.shop"] {
-                assert_eq!(
-                    installation.text(caller, &format!("GET /function/{id}/"))?,
-                    id
-                );
-            }
+        for id in ["api.own", "api.shop"] {
+            assert_eq!(
+                installation.text(caller, &format!("GET /function/{id}/"))?,
+                id
+            );
         }
     }
     Ok(())

@@ -232,14 +232,6 @@ const OPTIONS: &[EnvOption] = &[
         }),
     },
     EnvOption {
-        names: &["SlimFaas__FastPath"],
-        default: "true",
-        doc: "Enables the fast path, which forwards ordinary HTTP/1.1 requests without hyper, at \
-              less than half the CPU time. Set it to `false` to rule out the fast path when \
-              troubleshooting.",
-        value: Flag(|draft, on| draft.config.fast_path = on),
-    },
-    EnvOption {
         names: &["SlimFaas__TrustedProxies"],
         default: "",
         doc: "Ingresses and load balancers in front of the gateway: `10.0.0.7,10.244.0.0/16`. \

@@ -141,7 +141,6 @@ fn the_defaults() {
         traffic_threads: std::thread::available_parallelism()
             .expect("known here")
             .get(),
-        fast_path: true,
         trusted_proxies: vec![],
         callback_networks: None,
         service_ports: None,
@@ -268,7 +267,6 @@ fn every_field_has_an_option() {
             ports: vec![1],
         },
         traffic_threads: 99,
-        fast_path: false,
         // Nothing by default.
         trusted_proxies: vec![],
         callback_networks: None,
@@ -778,20 +776,6 @@ fn warns_about_unknown_names() {
             "Workers__Nonsense: unknown option, ignored",
             "slimfaas_ports: unknown option, ignored; did you mean SLIMFAAS_PORTS?",
         ],
-    );
-}
-
-#[test]
-fn the_fast_path_has_one_name() {
-    check(
-        &[("SlimFaas__FastPath", "false")],
-        |config| config.fast_path = false,
-        &[],
-    );
-    check(
-        &[("SlimFaas__DirectCalls", "false")],
-        |_| {},
-        &["SlimFaas__DirectCalls: unknown option, ignored"],
     );
 }
 

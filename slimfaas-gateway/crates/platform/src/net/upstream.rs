@@ -4,7 +4,7 @@ use std::error::Error;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use rustls::pki_types::ServerName;
@@ -136,26 +136,6 @@ pub enum UpstreamStream {
     Plain(TcpStream),
     /// A TLS session.
     Tls(Box<TlsStream<TcpStream>>),
-}
-
-impl UpstreamStream {
-    /// Returns whether the connection is still open and has no unexpected data. An idle socket
-    /// needs no system call.
-    #[inline]
-    pub fn is_idle(&mut self) -> bool {
-        match self {
-            Self::Plain(stream) => {
-                let read = stream.try_read(&mut [0]);
-                matches!(read, Err(error) if error.kind() == io::ErrorKind::WouldBlock)
-            }
-            Self::Tls(stream) => {
-                let mut cx = Context::from_waker(Waker::noop());
-                Pin::new(stream)
-                    .poll_read(&mut cx, &mut ReadBuf::new(&mut [0]))
-                    .is_pending()
-            }
-        }
-    }
 }
 
 impl AsyncRead for UpstreamStream {

@@ -1,8 +1,9 @@
 //! Accepts the connections of one port, and serves each until it ends or times out.
 
 use std::convert::Infallible;
+use std::error::Error;
 use std::net::SocketAddr;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,11 +27,9 @@ use crate::client::timeouts::{
 };
 use crate::context::connection::Connection;
 use crate::context::gateway::Core;
-use crate::fast_path;
 use crate::forward::tcp;
 use crate::serve::{Handlers, serve_request};
 use crate::wire::h2_limits::LimitedHttp2;
-use crate::wire::lenient_targets::LenientTargets;
 
 /// HTTP/2 flow-control windows of a stream and of a connection, in bytes.
 const H2_STREAM_WINDOW: u32 = 256 * 1024;
@@ -197,8 +196,7 @@ fn spawn_connection(
     holder.served_by(serving.abort_handle());
 }
 
-/// Serves a connection as a TCP relay, on the fast path, or with hyper. The relay and hyper are
-/// boxed to keep the future of an idle connection small.
+/// Serves a connection as a TCP relay, or as HTTP.
 async fn serve_connection(
     stream: TcpStream,
     connection: Rc<Connection>,
@@ -221,29 +219,15 @@ async fn serve_connection(
 
     let response_rate_min = client_timeouts(&gateway.limits).response;
     let io = ClientStream::new(stream, &connection.activity, response_rate_min);
-    let io_for_hyper = if connection.allows_fast_path() {
-        let serving = pin!(fast_path::serve(&connection, &server.handlers, io));
-        let on_drain = |_serving: Pin<&mut _>| DrainAction::for_activity(&connection.activity);
-        match supervise(&connection, &mut drain, serving, on_drain).await {
-            // The fast path has handed the stream back, because the next request needs hyper.
-            Some(Some(io)) => Some(io),
-            // The connection has closed, or a timeout or the drain has aborted it.
-            Some(None) | None => None,
-        }
-    } else {
-        Some(io)
-    };
-    if let Some(io) = io_for_hyper {
-        Box::pin(serve_with_hyper(io, &connection, &server, &mut drain)).await;
-    }
+    serve_http(io, &connection, &server, &mut drain).await;
 
     if connection.activity.is_slow_reader() {
         gateway.stats.slow_readers.add(1, &[]);
     }
 }
 
-/// Serves all kinds of requests, over HTTP/1.1 and HTTP/2.
-async fn serve_with_hyper(
+/// Serves HTTP/1.1 or HTTP/2 until the connection ends or times out.
+async fn serve_http(
     io: ClientStream,
     connection: &Rc<Connection>,
     server: &Server,
@@ -263,18 +247,35 @@ async fn serve_with_hyper(
         .map(Ok::<_, Infallible>)
     });
 
-    // The two filters use tokio's I/O traits, while the stream and the server use hyper's.
-    let io = LimitedHttp2::from_client(TokioIo::new(io));
-    let io = TokioIo::new(LenientTargets::new(io));
-    let hyper_connection = pin!(server.http.serve_connection_with_upgrades(io, service));
+    // The filter uses tokio's I/O traits, while the stream and the server use hyper's.
+    let io = TokioIo::new(LimitedHttp2::from_client(TokioIo::new(io)));
+    let mut serving = pin!(server.http.serve_connection_with_upgrades(io, service));
 
-    let result = supervise(connection, drain, hyper_connection, |hyper_connection| {
-        // hyper ends the connection itself after its last request.
-        hyper_connection.graceful_shutdown();
-        DrainAction::FinishRequests
-    })
-    .await;
-    if let Some(Err(error)) = result {
+    // `FuturesUnordered` polls this future only when it was woken itself, not on each request.
+    let mut watchdog = FuturesUnordered::from_iter([timeout_or_drain(connection, drain)]);
+    let interruption = tokio::select! {
+        biased; // timeouts are checked only when the connection has nothing to do
+        result = &mut serving => return log_end(connection, result),
+        interruption = watchdog.next() => interruption,
+    };
+    drop(watchdog);
+    if let Some(Interruption::Timeout(too_slow)) = interruption {
+        tracing::debug!(peer = %connection.peer, ?too_slow, "closing a connection");
+        return;
+    }
+
+    // hyper ends the connection itself after its last request.
+    serving.as_mut().graceful_shutdown();
+    tokio::select! {
+        biased; // a finished connection takes precedence over a timeout
+        result = serving => log_end(connection, result),
+        _too_slow = watch_timeouts(connection) => {}
+        () = drain.forced() => {}
+    }
+}
+
+fn log_end(connection: &Connection, result: Result<(), Box<dyn Error + Send + Sync>>) {
+    if let Err(error) = result {
         tracing::debug!(peer = %connection.peer, error, "connection ended");
     }
 }
@@ -289,67 +290,6 @@ fn open_stream(connection: &Connection, version: Version) -> Option<Rc<Stream>> 
     connection.streams.add(&stream);
     connection.core.streams.expect(&stream);
     Some(stream)
-}
-
-/// The treatment of a connection when the drain starts.
-enum DrainAction {
-    Close,
-    FinishRequests,
-}
-
-impl DrainAction {
-    /// Closes an idle connection, and lets a busy one finish.
-    fn for_activity(activity: &ConnectionActivity) -> Self {
-        if activity.is_in_use() {
-            Self::FinishRequests
-        } else {
-            Self::Close
-        }
-    }
-}
-
-/// Drives `serving` and returns its output, or `None` if a client timeout or the drain aborts it.
-/// `on_drain` is called when the drain starts.
-async fn supervise<F: Future>(
-    connection: &Connection,
-    drain: &mut drain::Watch,
-    mut serving: Pin<&mut F>,
-    on_drain: impl FnOnce(Pin<&mut F>) -> DrainAction,
-) -> Option<F::Output> {
-    // The block ends the borrow of `drain`.
-    {
-        // `FuturesUnordered` polls this future only when it was woken itself, not on each request.
-        let mut watchdog = FuturesUnordered::from_iter([timeout_or_drain(connection, drain)]);
-        let interruption = tokio::select! {
-            biased; // timeouts are checked only when the connection has nothing to do
-            output = serving.as_mut() => return Some(output),
-            interruption = watchdog.next() => interruption,
-        };
-        if let Some(Interruption::Timeout(too_slow)) = interruption {
-            tracing::debug!(peer = %connection.peer, ?too_slow, "closing a connection");
-            return None;
-        }
-    }
-
-    // No timeout has expired, so the interruption is the start of the drain.
-    match on_drain(serving.as_mut()) {
-        DrainAction::Close => None,
-        DrainAction::FinishRequests => finish_requests(connection, drain, serving).await,
-    }
-}
-
-/// Drives a draining connection. Returns `None` if the client or the drain times out first.
-async fn finish_requests<F: Future>(
-    connection: &Connection,
-    drain: &mut drain::Watch,
-    serving: Pin<&mut F>,
-) -> Option<F::Output> {
-    tokio::select! {
-        biased; // a finished connection takes precedence over a timeout
-        output = serving => Some(output),
-        _too_slow = watch_timeouts(connection) => None,
-        () = drain.forced() => None,
-    }
 }
 
 /// The reason why the gateway ends a connection.

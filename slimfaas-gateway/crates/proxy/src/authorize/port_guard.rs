@@ -6,8 +6,7 @@ use super::origin_policy::OriginPolicy;
 use crate::rejection::Rejection;
 use crate::route::router::Route;
 
-/// Access control for a whole port, function calls included. Such a port has neither CORS nor the
-/// fast path.
+/// Access control for a whole port, function calls included. Such a port has no CORS.
 pub trait PortGuard: Send + Sync + 'static {
     /// Authorizes a request, given the result of routing, and returns the route to serve. If it
     /// adds an [`Access`](slimfaas_model::access::caller::Access) to the extensions of `head`, the caller

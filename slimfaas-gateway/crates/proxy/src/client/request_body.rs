@@ -4,7 +4,6 @@ use std::future::poll_fn;
 use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::pin::Pin;
-use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -15,53 +14,19 @@ use hyper::body::{Body as HttpBody, Frame, Incoming, SizeHint};
 use slimfaas_config::Limits;
 use slimfaas_platform::clock::{self, Instant};
 use tokio::sync::oneshot;
+use tokio::sync::oneshot::error::TryRecvError;
 use tokio::task::JoinHandle;
 use tokio::time::Sleep;
 
-use super::timeouts::{Client, ConnectionActivity};
+use super::timeouts::ConnectionActivity;
 use crate::budget::Exhausted;
 use crate::budget::body::Buffer;
 use crate::rejection::Rejection;
 use crate::wire::headers::clean_trailers;
-use crate::wire::io::ReadBuffers;
-
-/// The rest of a body whose length is known, from a connection that hyper does not read.
-pub(crate) struct UnreadBody {
-    pub(crate) client: Client,
-    pub(crate) buffers: Rc<ReadBuffers>,
-}
-
-impl UnreadBody {
-    fn poll_frame(&self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, ClientFault>>> {
-        let mut client = self.client.borrow_mut();
-        if client.body_left() == 0 {
-            return Poll::Ready(None);
-        }
-
-        let data = ready!(client.poll_body(&self.buffers, cx))?;
-        Poll::Ready(Some(Ok(Frame::data(data))))
-    }
-}
-
-enum ClientFrames {
-    Hyper(Incoming),
-    Unread(UnreadBody),
-}
-
-/// The reason why reading the client's body failed.
-#[derive(Debug, thiserror::Error)]
-pub enum ClientFault {
-    /// hyper failed to read or decode the body.
-    #[error(transparent)]
-    Hyper(#[from] hyper::Error),
-    /// The fast path failed to read from the socket.
-    #[error(transparent)]
-    Connection(#[from] io::Error),
-}
 
 /// A request's body as the client sends it.
 pub(crate) struct ClientBody {
-    incoming: ClientFrames,
+    incoming: Incoming,
     /// Activity of the HTTP/1.1 connection; `None` once the body has ended.
     activity: Option<Arc<ConnectionActivity>>,
 }
@@ -78,17 +43,7 @@ impl ClientBody {
         } else {
             None
         };
-        Self {
-            incoming: ClientFrames::Hyper(incoming),
-            activity,
-        }
-    }
-
-    pub(crate) fn unread(body: UnreadBody, activity: &Arc<ConnectionActivity>) -> Self {
-        Self {
-            incoming: ClientFrames::Unread(body),
-            activity: Some(Arc::clone(activity)),
-        }
+        Self { incoming, activity }
     }
 
     /// Rejects a body whose declared length exceeds `limit` bytes.
@@ -102,18 +57,13 @@ impl ClientBody {
 
 impl HttpBody for ClientBody {
     type Data = Bytes;
-    type Error = ClientFault;
+    type Error = hyper::Error;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, ClientFault>>> {
-        let frame = match &mut self.incoming {
-            ClientFrames::Hyper(incoming) => {
-                ready!(Pin::new(incoming).poll_frame(cx)).map(|frame| Ok(frame?))
-            }
-            ClientFrames::Unread(body) => ready!(body.poll_frame(cx)),
-        };
+    ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
+        let frame = ready!(Pin::new(&mut self.incoming).poll_frame(cx));
 
         let has_ended = match &frame {
             None => true,
@@ -127,17 +77,11 @@ impl HttpBody for ClientBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        match &self.incoming {
-            ClientFrames::Hyper(incoming) => incoming.is_end_stream(),
-            ClientFrames::Unread(body) => body.client.borrow().body_left() == 0,
-        }
+        self.incoming.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
-        match &self.incoming {
-            ClientFrames::Hyper(incoming) => incoming.size_hint(),
-            ClientFrames::Unread(body) => SizeHint::with_exact(body.client.borrow().body_left()),
-        }
+        self.incoming.size_hint()
     }
 }
 
@@ -154,7 +98,7 @@ impl Drop for ClientBody {
 
 /// The reason why a request body ended early.
 #[derive(Debug, thiserror::Error)]
-pub enum BodyFault {
+pub(crate) enum BodyFault {
     /// The body exceeds this limit, in bytes.
     #[error("the body is larger than {0} bytes")]
     TooLarge(u64),
@@ -166,14 +110,11 @@ pub enum BodyFault {
     NoMemory(#[from] Exhausted),
     /// Reading from the client failed.
     #[error("the client closed the connection before the end of the body")]
-    Client(#[source] ClientFault),
-    /// The body ended before its declared length.
-    #[error("the body is shorter than its Content-Length")]
-    Short,
+    Client(#[source] hyper::Error),
     /// Reading the body file failed.
     #[error("failed to read the stored body")]
     Stored(#[source] io::Error),
-    /// The call ended before its HTTP/2 upload.
+    /// The call ended before its upload.
     #[error("the upload was cancelled")]
     Cancelled,
 }
@@ -190,17 +131,49 @@ impl BodyFault {
             Self::TooLarge(limit) => Some(Rejection::BodyTooLarge { limit: *limit }),
             Self::TooSlow => Some(Rejection::BodyTooSlow),
             Self::NoMemory(_) => Some(Rejection::BuffersFull),
-            Self::Client(_) | Self::Short | Self::Stored(_) | Self::Cancelled => None,
+            Self::Client(_) | Self::Stored(_) | Self::Cancelled => None,
         }
     }
 }
 
-/// Follows an upload that hyper's HTTP/2 client runs in a task of its own, and whose end it does
-/// not report.
+/// Follows an upload, which hyper's client runs in another task without reporting its end. Dropping
+/// the note cancels the upload at its next frame.
 ///
-/// Receives the [`BodyFault::rejection`] of a failed body, and closes without a value once the body
-/// was sent or the server has reset the stream. Dropping it cancels the upload at its next frame.
-pub(crate) type UploadNote = oneshot::Receiver<Option<Rejection>>;
+/// The channel carries the [`BodyFault::rejection`] of a failed body, and closes without a value
+/// once hyper has dropped the body. A request without a body has none.
+pub(crate) struct UploadNote(Option<oneshot::Receiver<Option<Rejection>>>);
+
+impl UploadNote {
+    pub(crate) fn has_body(&self) -> bool {
+        self.0.is_some()
+    }
+
+    pub(crate) fn has_fault(&self) -> bool {
+        self.0.as_ref().is_some_and(|fault| !fault.is_empty())
+    }
+
+    /// Returns the [`BodyFault::rejection`] if the body has failed.
+    pub(crate) fn take_fault(&mut self) -> Option<Option<Rejection>> {
+        self.0.as_mut()?.try_recv().ok()
+    }
+
+    /// Returns whether the body has failed, or hyper still holds a part of it.
+    pub(crate) fn is_unfinished(&mut self) -> bool {
+        let Some(fault) = &mut self.0 else {
+            return false;
+        };
+        // A fault stays in the channel for `fails`.
+        !fault.is_empty() || fault.try_recv() == Err(TryRecvError::Empty)
+    }
+
+    /// Waits until hyper has dropped the body, and returns whether it has failed.
+    pub(crate) async fn fails(self) -> bool {
+        match self.0 {
+            Some(fault) if !fault.is_terminated() => fault.await.is_ok(),
+            _ => false,
+        }
+    }
+}
 
 /// Limits of one request's body.
 #[derive(Clone, Copy, Debug)]
@@ -319,13 +292,6 @@ impl RequestBody {
         }
     }
 
-    /// Puts back data that was not sent.
-    pub(crate) fn put_back(&mut self, data: Bytes) {
-        if !data.is_empty() {
-            self.ahead = data;
-        }
-    }
-
     /// The next data; trailers are skipped.
     pub(crate) async fn next_data(&mut self) -> Result<Option<Bytes>, BodyFault> {
         if !self.ahead.is_empty() {
@@ -337,9 +303,13 @@ impl RequestBody {
 
     /// Starts following the upload of this body.
     pub(crate) fn note(&mut self) -> UploadNote {
-        let (sender, note) = oneshot::channel();
+        if self.is_end_stream() {
+            return UploadNote(None);
+        }
+
+        let (sender, fault) = oneshot::channel();
         self.note = Some(sender);
-        note
+        UploadNote(Some(fault))
     }
 
     /// Detaches an unsent body from its [`UploadNote`].

@@ -4,25 +4,21 @@
 //! A request only stores its start and its end. Each connection has one timer, which checks them
 //! when it fires and is then set to the next deadline.
 
-use std::cell::RefCell;
 use std::io;
 use std::pin::Pin;
-use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use bytes::{Buf as _, Bytes, BytesMut};
+use bytes::Bytes;
 use http::Version;
 use hyper::rt::{Read, ReadBuf, ReadBufCursor, Write};
 use hyper_util::rt::TokioIo;
 use slimfaas_platform::clock::{self, Instant, Tick};
-use slimfaas_platform::net::{self, TcpStream, socket_options};
+use slimfaas_platform::net::{TcpStream, socket_options};
 use tokio::io::AsyncRead as _;
 use tokio::time::Sleep;
-
-use crate::wire::io::ReadBuffers;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ClientTimeouts {
@@ -108,7 +104,7 @@ impl ConnectionActivity {
     }
 
     /// Starts the timeout for a head, if the connection was idle.
-    pub(crate) fn received(&self) {
+    fn received(&self) {
         if self.phase.load(Ordering::Relaxed) & PHASE_MASK == IDLE {
             self.enter(Tick::of(clock::now()), HEAD);
         }
@@ -158,10 +154,6 @@ impl ConnectionActivity {
         }
     }
 
-    pub(crate) fn is_in_use(&self) -> bool {
-        self.phase() == ConnectionPhase::Serving
-    }
-
     fn enter(&self, since: Tick, phase: u64) {
         self.phase
             .store(since.0 << PHASE_BITS | phase, Ordering::Relaxed);
@@ -193,9 +185,6 @@ impl ConnectionActivity {
     }
 }
 
-/// A client's connection. Its reader may be the body of a request that is on its way to a function.
-pub(crate) type Client = Rc<RefCell<ClientStream>>;
-
 /// A client's stream. It notices the start of a head, ends if the first bytes are not HTTP, and
 /// fails if the client does not read its response.
 pub(crate) struct ClientStream {
@@ -204,10 +193,8 @@ pub(crate) struct ClientStream {
     is_begun: bool,
     /// The first bytes were not HTTP: nothing more is read.
     is_over: bool,
-    /// Bytes that are read again.
+    /// The first bytes, which were checked and are not passed on yet.
     ahead: Bytes,
-    /// Unread bytes of the current request's body, unless hyper reads it.
-    body_left: u64,
     /// The lingering close, once the gateway's side is shut down and the client may still be
     /// sending.
     linger: Option<Linger>,
@@ -215,9 +202,6 @@ pub(crate) struct ClientStream {
     /// The current write stall, while the socket's send buffer is full.
     stall: Option<WriteStall>,
 }
-
-/// Maximum bytes of pipelined requests that are buffered while one is answered.
-const AHEAD_BYTES_MAX: usize = 16 << 10;
 
 /// The start of a period in which the socket's send buffer is full.
 struct WriteStall {
@@ -238,111 +222,10 @@ impl ClientStream {
             is_begun: false,
             is_over: false,
             ahead: Bytes::new(),
-            body_left: 0,
             linger: None,
             rate,
             stall: None,
         }
-    }
-
-    /// Returns the received bytes, starting with any that were put back. An empty result means end
-    /// of stream.
-    pub(crate) fn poll_available(
-        &mut self,
-        buffers: &ReadBuffers,
-        cx: &mut Context<'_>,
-    ) -> Poll<io::Result<BytesMut>> {
-        let mut input = BytesMut::new();
-        if self.ahead.is_empty() {
-            ready!(buffers.poll_read(self.stream.inner_mut(), &mut input, usize::MAX, cx))?;
-        } else {
-            // Copied only if a part is still in use: a client may send many requests at once.
-            let ahead = std::mem::take(&mut self.ahead).try_into_mut();
-            input = ahead.unwrap_or_else(|shared| BytesMut::from(&*shared));
-        }
-
-        if !self.is_begun {
-            self.is_begun = true;
-            self.is_over = is_not_http(&input[..input.len().min(PREFACE_BYTES)]);
-        }
-        Poll::Ready(Ok(input))
-    }
-
-    /// Puts bytes back for the next reader.
-    pub(crate) fn put_back(&mut self, bytes: Bytes) {
-        if !self.is_over {
-            self.ahead = bytes;
-        }
-    }
-
-    /// Takes the next `length` bytes that the client sends, as far as they have arrived. The rest
-    /// is left for its readers.
-    pub(crate) fn take_arrived(
-        &mut self,
-        buffers: &ReadBuffers,
-        mut input: BytesMut,
-        length: u64,
-    ) -> Bytes {
-        let arrived = usize::try_from(length)
-            .unwrap_or(usize::MAX)
-            .min(input.len());
-        let bytes = ReadBuffers::detach(&mut input, arrived);
-        self.body_left = length - arrived as u64;
-
-        if input.is_empty() {
-            buffers.put(input);
-        } else {
-            self.put_back(input.freeze());
-        }
-        bytes
-    }
-
-    pub(crate) fn body_left(&self) -> u64 {
-        self.body_left
-    }
-
-    /// Reads the next data of the body, which must not have ended.
-    pub(crate) fn poll_body(
-        &mut self,
-        buffers: &ReadBuffers,
-        cx: &mut Context<'_>,
-    ) -> Poll<io::Result<Bytes>> {
-        let limit = usize::try_from(self.body_left).unwrap_or(usize::MAX);
-        let mut input = BytesMut::new();
-        let read = ready!(buffers.poll_read(self.stream.inner_mut(), &mut input, limit, cx))?;
-        if read == 0 {
-            return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into()));
-        }
-
-        self.body_left -= read as u64;
-        let data = ReadBuffers::detach(&mut input, read);
-        buffers.put(input);
-        Poll::Ready(Ok(data))
-    }
-
-    /// Resolves when the client closes the connection after its request body. Pipelined bytes are
-    /// kept for the next reader; beyond [`AHEAD_BYTES_MAX`], a close is no longer detected.
-    pub(crate) fn poll_closed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        while self.ahead.len() < AHEAD_BYTES_MAX && self.body_left == 0 {
-            let stream = self.stream.inner_mut();
-            if ready!(stream.poll_read_ready(cx)).is_err() {
-                return Poll::Ready(());
-            }
-
-            let mut bytes = [0; 1024];
-            match stream.try_read(&mut bytes) {
-                Ok(length @ 1..) => self.ahead = [&self.ahead, &bytes[..length]].concat().into(),
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                Ok(0) | Err(_) => return Poll::Ready(()),
-            }
-        }
-        Poll::Pending
-    }
-
-    /// Queues the last bytes before a shutdown, as far as the socket takes them at once, and
-    /// removes those.
-    pub(crate) fn queue_last(&self, output: &mut BytesMut) {
-        output.advance(net::queue_last(self.stream.inner(), output));
     }
 
     /// Checks after each write whether the client is too slow. The connection's timer wakes the

@@ -8,7 +8,6 @@ use std::cell::{Cell, RefCell};
 use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::sync::Arc;
-use std::task::Waker;
 use std::time::Duration;
 
 use http::{HeaderMap, HeaderValue, request};
@@ -27,7 +26,6 @@ use slimfaas_registry::stats::edges::CallCounts;
 use slimfaas_registry::view::Function;
 use tokio::sync::{OnceCell, OwnedSemaphorePermit};
 
-pub(crate) use self::home::PeerHome;
 use self::service::ServiceClient;
 pub(crate) use self::service::{IDENTIFY_INTERVAL, IDENTIFY_TIMEOUT};
 pub(crate) use self::shares::RequestShare;
@@ -83,8 +81,6 @@ pub(crate) struct Connection {
     pub(crate) admitted: Admitted,
     /// HTTP/2 requests.
     pub(crate) streams: Streams,
-    /// Wakes the connection's task when an upload that outlived its response ends.
-    pub(crate) upload_waker: Cell<Option<Waker>>,
 }
 
 impl Connection {
@@ -142,7 +138,6 @@ impl Connection {
             cached_home: RefCell::default(),
             cached_counters: RefCell::default(),
             streams: Streams::default(),
-            upload_waker: Cell::default(),
         }
     }
 
@@ -154,16 +149,6 @@ impl Connection {
     pub(crate) fn guard(&self) -> Option<&dyn PortGuard> {
         let (port, guard) = self.core.gateway.guarded_port.as_ref()?;
         (*port == self.local.port()).then_some(&**guard)
-    }
-
-    /// Returns whether its requests may take the fast path.
-    pub(crate) fn allows_fast_path(&self) -> bool {
-        let gateway = &self.core.gateway;
-        gateway.fast_path
-            && !gateway.origin_policy.is_local_mode()
-            && self.guard().is_none()
-            && self.service.is_none()
-            && !self.admitted.holding().is_reserve()
     }
 
     /// Returns whether the connection may use wide HTTP/2 windows. It is called before the first
@@ -221,16 +206,9 @@ impl Connection {
     /// The client that the request's resources are accounted to: the peer, or the last address in a
     /// proxy's `X-Forwarded-For`. It gives no permissions.
     pub(crate) fn client(&self, headers: &HeaderMap) -> IpAddr {
-        self.client_behind(|| {
-            let last = headers.get_all(X_FORWARDED_FOR).iter().next_back()?;
-            last.to_str().ok()
-        })
-    }
-
-    /// Returns the accounted client like `client`, given the value of the last `X-Forwarded-For`.
-    pub(crate) fn client_behind<'a>(&self, forwarded: impl FnOnce() -> Option<&'a str>) -> IpAddr {
+        let last = headers.get_all(X_FORWARDED_FOR).iter().next_back();
         // The header comes first, since most callers have none, and the lookup takes a lock.
-        match forwarded() {
+        match last.and_then(|chain| chain.to_str().ok()) {
             Some(chain) if self.is_trusted_proxy() => last_address(chain)
                 .filter(|client| self.may_charge(*client))
                 .unwrap_or(self.peer.ip()),

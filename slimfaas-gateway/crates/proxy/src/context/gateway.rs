@@ -25,8 +25,6 @@ use crate::client::admission::Admission;
 use crate::client::streams::StreamExecutor;
 use crate::upstream::pool::{Pool, PoolLimits};
 use crate::upstream::target::TargetEndpoints;
-use crate::wire::date::HttpDate;
-use crate::wire::io::ReadBuffers;
 
 /// Idle connections that a core keeps to one endpoint. As many requests can start at once without
 /// connecting.
@@ -57,8 +55,6 @@ pub struct Gateway {
     pub connector: Arc<UpstreamConnector>,
     /// Trusted origins and host names.
     pub origin_policy: OriginPolicy,
-    /// Serves common HTTP/1.1 calls without hyper.
-    pub fast_path: bool,
     /// Template that replaces the built-in waiting page.
     pub waiting_page: Option<String>,
     /// A listening port with access control of its own, and its guard.
@@ -110,8 +106,6 @@ pub(crate) struct Core {
     pub(crate) pool: Rc<Pool>,
     pub(crate) targets: TargetEndpoints,
     pub(crate) streams: StreamExecutor,
-    pub(crate) buffers: Rc<ReadBuffers>,
-    pub(crate) date: HttpDate,
 }
 
 impl Core {
@@ -124,10 +118,8 @@ impl Core {
             connect_timeout: gateway.limits.connect_timeout,
             header_bytes: gateway.limits.header_bytes,
         };
-        let buffers = Rc::<ReadBuffers>::default();
         let pool = Pool::new(
             limits,
-            Rc::clone(&buffers),
             Arc::clone(&gateway.connector),
             gateway.admission.clone(),
         );
@@ -137,8 +129,6 @@ impl Core {
             pool,
             targets: TargetEndpoints::default(),
             streams: StreamExecutor::default(),
-            buffers,
-            date: HttpDate::default(),
         }
     }
 }

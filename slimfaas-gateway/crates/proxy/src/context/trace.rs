@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use http::{HeaderMap, Method};
+use http::{HeaderMap, request};
 use slimfaas_model::access::caller::Caller;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::net::address::BaseUrl;
 use slimfaas_platform::clock::Instant;
 use slimfaas_registry::start::ColdStart;
 use slimfaas_registry::view::Endpoint;
-use slimfaas_telemetry::propagation::{self, Carrier, ContextHeaders};
+use slimfaas_telemetry::propagation::{self, ContextHeaders};
 use slimfaas_telemetry::trace::TraceContext;
 use slimfaas_telemetry::tracer::{
     AttemptResult, DeliveryTrace, Message, Replica, RequestSummary, RequestTrace,
@@ -37,15 +37,14 @@ pub(crate) fn replica(endpoint: &Endpoint) -> Replica {
 }
 
 /// Starts the trace of a request.
-pub(crate) fn begin<'p>(
+pub(crate) fn begin(
     connection: &Connection,
-    method: &Method,
-    headers: &dyn Carrier,
-    path: impl Fn() -> &'p str,
+    head: &request::Parts,
+    path: &str,
     started: Instant,
 ) -> Trace {
     let tracer = connection.core.gateway.tracer.as_ref()?;
-    tracer.begin(method, headers, path(), started, || {
+    tracer.begin(&head.method, &head.headers, path, started, || {
         has_internal_caller(connection)
     })
 }

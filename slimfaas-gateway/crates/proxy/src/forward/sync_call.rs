@@ -1,4 +1,4 @@
-//! Serves an authorized synchronous call that hyper has parsed.
+//! Serves an authorized synchronous call.
 
 use std::net::IpAddr;
 use std::rc::Rc;

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::{HeaderName, HeaderValue, Method, StatusCode, Version};
+use http::{HeaderName, HeaderValue, Method, Request, StatusCode};
 use slimfaas_platform::clock::Tick;
 use slimfaas_platform::net::{self, TcpStream};
 use slimfaas_registry::view::{Endpoint, Function};
@@ -103,13 +103,9 @@ pub(crate) async fn relay(
     let function = connection.view_of(&function);
 
     // The whole connection is logged and counted as one `CONNECT` request.
-    let mut outcome = RequestOutcome::begin(
-        connection,
-        &Method::CONNECT,
-        Version::HTTP_11,
-        || "/",
-        &http::HeaderMap::new(),
-    );
+    let (mut head, ()) = Request::new(()).into_parts();
+    head.method = Method::CONNECT;
+    let mut outcome = RequestOutcome::begin(connection, &head, "/");
 
     match admit_tunnel(connection, &function) {
         Ok(share) => outcome.share = share,

@@ -123,7 +123,7 @@ pub enum EventReceipt {
     Replayed,
 }
 
-/// A call on either HTTP path, as its function will receive it.
+/// A call or an event, as its function will receive it.
 pub(crate) struct CallHead<'a> {
     pub(crate) method: &'a str,
     pub(crate) target: &'a str,
@@ -267,16 +267,16 @@ pub(crate) fn is_indirect(connection: &Connection, head: &request::Parts) -> boo
 }
 
 /// A call that has passed all checks of its head. Its body is not read yet.
-pub(crate) struct PreparedCall<'a> {
+struct PreparedCall<'a> {
     intake: &'a dyn Intake,
     request: Accepted,
     /// The declared length of the body, in bytes.
     length: Option<u64>,
-    pub(crate) limits: BodyLimits,
+    limits: BodyLimits,
 }
 
 /// Checks the size, the options and the room in the queue, before the body is read.
-pub(crate) fn prepare<'a>(
+fn prepare<'a>(
     intake: Option<&'a dyn Intake>,
     authorized: AuthorizedCall,
     call: &CallHead<'_>,

@@ -15,8 +15,7 @@ use super::early_response;
 use super::outcome::{OpenOutcome, RequestOutcome};
 use crate::client::request_body::RequestBody;
 use crate::client::streams::Stream;
-use crate::upstream::h1::ResponseFault;
-use crate::upstream::response::FunctionBody;
+use crate::upstream::response::{FunctionBody, ResponseFault};
 use crate::upstream::slot::Slot;
 use crate::wire::headers::prepare_response;
 
@@ -244,7 +243,7 @@ impl ResponseBody {
         match &mut polled {
             Poll::Ready(Some(Err(fault))) => match self.outcome.take() {
                 // The client is gone: dropping the outcome records that.
-                Some(outcome) if incoming.is_aborted_by_client(fault) => drop(outcome),
+                Some(outcome) if matches!(fault, ResponseFault::Request) => drop(outcome),
                 Some(outcome) => outcome.record_abort(fault),
                 None => {}
             },

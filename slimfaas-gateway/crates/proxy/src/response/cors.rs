@@ -63,13 +63,6 @@ pub(crate) fn annotate(origins: &CorsOrigins, origin: &HeaderValue, headers: &mu
     }
 }
 
-/// Returns the headers that allow `origin` to read a function's response.
-pub(crate) fn headers(origins: &CorsOrigins, origin: &HeaderValue) -> HeaderMap {
-    let mut headers = HeaderMap::new();
-    annotate(origins, origin, &mut headers);
-    headers
-}
-
 /// Sets `Access-Control-Allow-Origin` if `origin` is allowed, and returns whether it is.
 fn set_origin_if_allowed(
     origins: &CorsOrigins,

@@ -14,7 +14,7 @@ use crate::upstream::response::FunctionBody;
 use crate::upstream::slot::Slot;
 
 /// Sends the rest of the request within the function's timeout, and then ends the call.
-pub(crate) async fn finish_upload(body: FunctionBody, slot: Slot, outcome: RequestOutcome) {
+async fn finish_upload(body: FunctionBody, slot: Slot, outcome: RequestOutcome) {
     let function = outcome
         .function
         .as_ref()
@@ -63,10 +63,6 @@ pub(crate) fn spawn_upload(body: FunctionBody, slot: Slot, outcome: RequestOutco
                 "connection limit reached; truncated the body of an answered call"
             );
             outcome.complete();
-        }
-
-        if let Some(waker) = connection.upload_waker.take() {
-            waker.wake();
         }
     });
 }

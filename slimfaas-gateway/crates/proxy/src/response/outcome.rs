@@ -5,20 +5,19 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use http::{Method, Version};
+use http::{Method, Version, request};
 use slimfaas_model::example::{UseExample, UseState};
 use slimfaas_model::queue::call;
 use slimfaas_platform::clock::{self, Instant, Tick};
 use slimfaas_registry::examples::SampledCall;
 use slimfaas_registry::view::Function;
-use slimfaas_telemetry::propagation::Carrier;
 use slimfaas_telemetry::tracer::RequestSummary;
 
 use crate::context::connection::{Connection, RequestShare};
 use crate::context::trace::{self, Trace};
 use crate::context::warnings::SubjectWarnings;
 use crate::rejection::{Rejection, Side};
-use crate::upstream::h1::ResponseFault;
+use crate::upstream::response::ResponseFault;
 
 /// Status that is logged and counted when the client closed the connection, as in nginx.
 const CLIENT_GONE: u16 = 499;
@@ -80,28 +79,22 @@ enum RequestEnd<'a> {
 }
 
 impl RequestOutcome {
-    /// Starts tracking a request. `path` is evaluated only for a trace or the access log.
-    pub(crate) fn begin<'p>(
-        connection: &Rc<Connection>,
-        method: &Method,
-        version: Version,
-        path: impl Fn() -> &'p str,
-        headers: &dyn Carrier,
-    ) -> Self {
+    /// Starts tracking a request for `path`.
+    pub(crate) fn begin(connection: &Rc<Connection>, head: &request::Parts, path: &str) -> Self {
         let stats = &connection.gateway().stats;
         stats.in_progress.fetch_add(1, Ordering::Relaxed);
         connection.activity.request_began();
         // A connection reserves wide HTTP/2 windows until its first request reveals the protocol.
-        if version != Version::HTTP_2 {
+        if head.version != Version::HTTP_2 {
             connection.release_h2_window_permit();
         }
 
         let started = clock::now();
-        let trace = trace::begin(connection, method, headers, &path, started);
+        let trace = trace::begin(connection, head, path, started);
         let needs_path =
             trace.is_some() || tracing::enabled!(target: ACCESS_LOG, tracing::Level::DEBUG);
         let logged_path = if needs_path {
-            Some(call::without_secret(path()).into())
+            Some(call::without_secret(path).into())
         } else {
             None
         };
@@ -109,8 +102,8 @@ impl RequestOutcome {
         Self {
             connection: Rc::clone(connection),
             function: None,
-            method: method.clone(),
-            version,
+            method: head.method.clone(),
+            version: head.version,
             path: logged_path,
             started,
             trace,

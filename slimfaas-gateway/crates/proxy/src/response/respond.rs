@@ -106,7 +106,7 @@ async fn run_tunnel(tunnel: Tunnel, _slot: Slot, outcome: RequestOutcome) {
     let mut drain = outcome.connection.drain.clone();
     let ended = tokio::select! {
         biased; // received data is forwarded first
-        ended = upgrade::relay(client, tunnel.function, &tunnel.ahead) => ended,
+        ended = upgrade::relay(client, tunnel.function) => ended,
         () = drain.forced() => Ok(()),
     };
     outcome.record_tunnel_end(ended);

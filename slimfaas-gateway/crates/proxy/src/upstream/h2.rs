@@ -5,16 +5,14 @@ use std::rc::Rc;
 
 use http::uri::{Parts, Scheme};
 use http::{HeaderValue, Request, Response, Uri, Version, header, request};
-use hyper::body::Incoming;
 use hyper::client::conn::http2::{self, SendRequest};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use slimfaas_registry::view::Endpoint;
 
-use super::offer::{ForwardFailure, body_failure};
+use super::offer::ForwardFailure;
 use super::pool::Pool;
-use super::response::FunctionBody;
-use crate::client::request_body::{BodyFault, RequestBody, UploadNote};
-use crate::rejection::Rejection;
+use super::response::{FunctionBody, failure_of};
+use crate::client::request_body::RequestBody;
 use crate::wire::h2_limits::LimitedHttp2;
 
 /// Flow-control windows in bytes. A stream's window is what a client that stops reading leaves in
@@ -92,7 +90,13 @@ async fn send_on(
     let request = Request::from_parts(std::mem::replace(head, placeholder), body.take());
 
     let mut error = match sender.try_send_request(request).await {
-        Ok(response) => return Ok(split_response(response, note)),
+        Ok(response) => {
+            let (mut head, incoming) = response.into_parts();
+            // A client of HTTP/1.1 must get that version.
+            head.version = Version::HTTP_11;
+            let body = FunctionBody::http2(incoming, note);
+            return Ok((Response::from_parts(head, ()), body));
+        }
         Err(error) => error,
     };
     let Some(unsent) = error.take_message() else {
@@ -103,27 +107,6 @@ async fn send_on(
     *head = unsent_head;
     *body = unsent_body.without_note();
     Err(ForwardFailure::Unsent(()))
-}
-
-fn split_response(response: Response<Incoming>, note: UploadNote) -> (Response<()>, FunctionBody) {
-    let (mut head, body) = response.into_parts();
-    // Clients close the connection after a response of an older version.
-    head.version = Version::HTTP_11;
-    (
-        Response::from_parts(head, ()),
-        FunctionBody::Http2(body, note),
-    )
-}
-
-/// Attributes a failed request to its body if that has failed, and otherwise to the function.
-fn failure_of(error: &hyper::Error, note: &mut UploadNote) -> ForwardFailure {
-    if let Ok(rejection) = note.try_recv() {
-        return body_failure(rejection);
-    }
-    match BodyFault::behind(error) {
-        Some(fault) => body_failure(fault.rejection()),
-        None => Rejection::ResponseFailed.into(),
-    }
 }
 
 /// Makes the target absolute, as HTTP/2 requires. Its authority is `host` if that is valid, and

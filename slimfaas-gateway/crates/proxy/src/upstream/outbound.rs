@@ -1,26 +1,21 @@
-//! A request with a map of headers on its way to an endpoint, over HTTP/1.1 or HTTP/2.
+//! A request on its way to an endpoint, over HTTP/1.1 or HTTP/2.
 
 use std::rc::Rc;
 use std::sync::Arc;
 
-use bytes::{Bytes, BytesMut};
-use http::uri::PathAndQuery;
-use http::{HeaderName, HeaderValue, Method, Response, StatusCode, Uri, Version, header, request};
+use http::{HeaderName, HeaderValue, Response, StatusCode, Uri, Version, request};
 use hyper::body::Body as _;
-use hyper::ext::ReasonPhrase;
 use slimfaas_model::access::path::RequestPath;
 use slimfaas_model::net::host::Host;
 use slimfaas_model::spec::UpstreamProtocol;
 use slimfaas_registry::view::Endpoint;
 use slimfaas_telemetry::propagation;
 
-use super::h1::{self, H1Failure, H1Request, H1Upload, ResponseFault};
-use super::h2;
-use super::message::{self, Malformed, ResponseHead, write_header};
 use super::offer::{ForwardFailure, Offer};
 use super::pool::Pool;
-use super::response::{self, FunctionBody, ResponseSink};
+use super::response::{self, FunctionBody, ResponseFault, ResponseSink};
 use super::upgrade::{self, Tunnel};
+use super::{h1, h2};
 use crate::budget::body::Buffer;
 use crate::client::request_body::{BodyFault, RequestBody};
 use crate::rejection::Rejection;
@@ -75,7 +70,7 @@ impl UpstreamResponse {
 /// Rewrites the head for the function. `path_offset` is where the function's own path starts;
 /// `peer` is the client's address. Clients may upgrade the connection to WebSocket and to
 /// `upgrade_protocols`.
-pub fn prepare(
+pub(crate) fn prepare(
     head: &mut request::Parts,
     path_offset: usize,
     peer: &HeaderValue,
@@ -166,25 +161,6 @@ impl Outbound {
         }
         Ok(())
     }
-
-    /// Returns the length of the body in bytes, or `None` if it is unknown and must be chunked.
-    fn body_length(&self) -> Option<u64> {
-        if self.body.is_end_stream() {
-            return Some(0);
-        }
-        let content_length = self.head.headers.get(header::CONTENT_LENGTH);
-        let declared = content_length.and_then(|value| message::parse_length(value.as_bytes()));
-        declared.or(self.body.size_hint().exact())
-    }
-
-    /// Converts the failure of an HTTP/1.1 exchange, and hands the request back if it is unsent.
-    fn into_failure(self: Box<Self>, failure: H1Failure) -> OutboundFailure {
-        match failure {
-            H1Failure::Unsent => ForwardFailure::Unsent(self),
-            H1Failure::NoResponse => Rejection::ResponseFailed.into(),
-            H1Failure::Body(fault) => fault.into(),
-        }
-    }
 }
 
 fn is_valid_host(host: &HeaderValue) -> bool {
@@ -231,113 +207,26 @@ impl Offer for Box<Outbound> {
         }
 
         let requested_upgrade = upgrade::announce(&mut self.head);
-        let (response, body) = match h1::send(pool, endpoint, &mut *self).await {
-            Ok(head_and_body) => head_and_body,
-            Err(failure) => return Err(self.into_failure(failure)),
-        };
+        let host = self.host.as_ref().unwrap_or(&endpoint.authority);
+        h1::prepare(&mut self.head, &self.body, host, endpoint);
+        let (mut response, body) =
+            match h1::send(pool, endpoint, &mut self.head, &mut self.body).await {
+                Ok(head_and_body) => head_and_body,
+                Err(failure) => return Err(failure.returning(self)),
+            };
 
         let body = if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             // A client that requested no upgrade would parse the other protocol as a response.
             let protocol = requested_upgrade.ok_or(Rejection::ResponseFailed)?;
-            let tunnel = Tunnel::new(&mut self.head, &response, protocol, body);
+            let tunnel = Tunnel::open(&mut self.head, &mut response, protocol).await;
             UpstreamBody::Tunnel(tunnel.ok_or(Rejection::ResponseFailed)?)
         } else {
-            UpstreamBody::Function(FunctionBody::Http1(body))
+            UpstreamBody::Function(body)
         };
         Ok(UpstreamResponse { response, body })
     }
 
     fn status(response: &UpstreamResponse) -> StatusCode {
         response.status()
-    }
-}
-
-impl H1Request for Outbound {
-    type Head = Response<()>;
-
-    fn method(&self) -> &Method {
-        &self.head.method
-    }
-
-    fn is_repeatable(&self) -> bool {
-        self.head.method.is_idempotent() && self.body.is_end_stream()
-    }
-
-    fn upload(&mut self, endpoint: &Endpoint) -> H1Upload {
-        let length = self.body_length();
-        let host = self.host.as_ref().unwrap_or(&endpoint.authority);
-        let head = write_request(&self.head, host, length);
-        if length == Some(0) {
-            return H1Upload::whole(head, Bytes::new());
-        }
-
-        // Only a chunked body can have trailers.
-        let trailers = if length.is_none() {
-            headers::announced_trailers(&self.head.headers)
-        } else {
-            Vec::new()
-        };
-        H1Upload::streamed(head, self.body.take(), length, trailers)
-    }
-
-    fn take_back(&mut self, unsent: H1Upload) {
-        if let Some(body) = unsent.into_body() {
-            self.body = body;
-        }
-    }
-
-    fn read(
-        &self,
-        head: &ResponseHead<'_, '_>,
-        _endpoint: &Endpoint,
-    ) -> Result<Response<()>, Malformed> {
-        let mut response = Response::new(());
-        *response.status_mut() = head.status;
-        *response.headers_mut() = message::header_map(head)?;
-        if head.status.canonical_reason() != Some(head.reason)
-            && let Ok(reason) = ReasonPhrase::try_from(head.reason.as_bytes())
-        {
-            response.extensions_mut().insert(reason);
-        }
-        Ok(response)
-    }
-}
-
-/// Serializes an HTTP/1.1 request head. `length` is the body's size in bytes; `None` selects
-/// chunked encoding.
-pub fn write_request(head: &request::Parts, host: &HeaderValue, length: Option<u64>) -> BytesMut {
-    const TYPICAL_LINE_BYTES: usize = 64;
-
-    let target = head.uri.path_and_query().map_or("/", PathAndQuery::as_str);
-    // One line each for the request line and `Host`.
-    let lines = head.headers.len() + 2;
-    let mut output = BytesMut::with_capacity(target.len() + lines * TYPICAL_LINE_BYTES);
-    for part in [head.method.as_str(), " ", target, " HTTP/1.1\r\n"] {
-        output.extend_from_slice(part.as_bytes());
-    }
-    write_header(&mut output, "host", host.as_bytes());
-    write_headers(&mut output, &head.headers, length);
-    output.extend_from_slice(b"\r\n");
-    output
-}
-
-/// Writes all headers but `Host`, and replaces the client's framing by that for `body_length`.
-fn write_headers(output: &mut BytesMut, headers: &http::HeaderMap, body_length: Option<u64>) {
-    for (name, value) in headers {
-        if name == header::CONTENT_LENGTH {
-            if let Some(length) = body_length {
-                message::write_length(output, length);
-            }
-        } else if name != header::HOST && name != header::TRANSFER_ENCODING {
-            write_header(output, name.as_str(), value.as_bytes());
-        }
-    }
-
-    match body_length {
-        None => write_header(output, "transfer-encoding", b"chunked"),
-        // Without a body most methods need no length.
-        Some(0) => {}
-        Some(_) if headers.contains_key(header::CONTENT_LENGTH) => {}
-        Some(length) => message::write_length(output, length),
     }
 }

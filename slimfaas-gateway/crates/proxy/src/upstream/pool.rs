@@ -2,22 +2,19 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::io;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
 use hyper::client::conn::http2::SendRequest;
 use slimfaas_platform::clock::{self, Instant, Tick};
 use slimfaas_platform::net::upstream::{UpstreamConnectError, UpstreamConnector, UpstreamStream};
 use slimfaas_registry::UrlFailure;
 use slimfaas_registry::view::Endpoint;
 
-use crate::client::admission::{Admission, GaugeGuard, SMALL_HEAD_BYTES};
+use super::h1_connection::H1Connection;
+use crate::client::admission::{Admission, SMALL_HEAD_BYTES};
 use crate::client::request_body::RequestBody;
-use crate::wire::io::{READ_BYTES, ReadBuffers, SMALL_READ_BYTES};
 
 /// Limits of a pool and of its connections.
 #[derive(Clone, Copy, Debug)]
@@ -45,22 +42,12 @@ const SERVICE_CONNECTION_LIFETIME: Duration = Duration::from_secs(3);
 pub(crate) struct Pool {
     limits: PoolLimits,
     admission: Admission,
-    buffers: Rc<ReadBuffers>,
     connector: Arc<UpstreamConnector>,
     h1: RefCell<BTreeMap<u64, Vec<IdleConnection>>>,
     /// Connections in `h1`.
     idle: Cell<usize>,
     h2: RefCell<BTreeMap<u64, SharedConnection>>,
     sweeping: Cell<bool>,
-}
-
-/// An HTTP/1.1 connection to a function.
-pub(crate) struct H1 {
-    pub(super) stream: UpstreamStream,
-    /// Bytes that were received and not consumed yet.
-    pub(super) input: BytesMut,
-    expires: Option<Instant>,
-    _counted: GaugeGuard,
 }
 
 /// Returns the time from which a connection that is opened now gets no more requests.
@@ -71,49 +58,28 @@ fn expiry(endpoint: &Endpoint) -> Option<Instant> {
         .then(|| clock::now() + SERVICE_CONNECTION_LIFETIME)
 }
 
-impl H1 {
-    pub(super) fn new(pool: &Pool, stream: UpstreamStream, endpoint: &Endpoint) -> Self {
-        pool.fit_buffers();
-        Self {
-            stream,
-            input: BytesMut::new(),
-            expires: expiry(endpoint),
-            _counted: pool.admission.upstream(),
-        }
-    }
-
-    /// Returns whether the connection can take another request.
-    pub(super) fn is_usable(&mut self) -> bool {
-        self.expires.is_none_or(|expires| clock::now() < expires) && self.stream.is_idle()
-    }
-
-    /// Appends up to `limit` received bytes to `input`, and returns their number; zero means end of
-    /// stream.
-    #[inline]
-    pub(super) fn poll_read(
-        &mut self,
-        pool: &Pool,
-        limit: usize,
-        cx: &mut Context<'_>,
-    ) -> Poll<io::Result<usize>> {
-        match &mut self.stream {
-            UpstreamStream::Plain(stream) => {
-                pool.buffers.poll_read(stream, &mut self.input, limit, cx)
-            }
-            tls => pool.buffers.poll_fill(tls, &mut self.input, limit, cx),
-        }
-    }
-
-    /// Returns the stream and the bytes already received.
-    pub(super) fn into_parts(self) -> (UpstreamStream, Bytes) {
-        // A slice would pin the read buffer for as long as the stream is open.
-        (self.stream, Bytes::copy_from_slice(&self.input))
-    }
+struct IdleConnection {
+    connection: H1Connection,
+    since: Instant,
 }
 
-struct IdleConnection {
-    connection: Box<H1>,
-    since: Instant,
+/// The connection of a response that is being read.
+pub(super) struct BusyConnection {
+    pub(super) connection: H1Connection,
+    /// The pool that the connection returns to, and the id of its endpoint; `None` if it must not
+    /// be reused.
+    pub(super) home: Option<(Rc<Pool>, u64)>,
+}
+
+impl BusyConnection {
+    /// Returns the connection to the pool, if it can take another request.
+    pub(super) fn release(self, now: Instant) {
+        if let Some((pool, endpoint)) = self.home
+            && self.connection.is_idle()
+        {
+            pool.put(endpoint, self.connection, now);
+        }
+    }
 }
 
 /// An HTTP/2 connection closes after its last stream once all its senders are dropped.
@@ -123,40 +89,15 @@ struct SharedConnection {
     expires: Option<Instant>,
 }
 
-/// A connection in use, with the pool that it returns to.
-pub(super) struct PooledConnection {
-    pub(super) connection: Box<H1>,
-    endpoint: u64,
-    pub(super) pool: Rc<Pool>,
-}
-
-impl PooledConnection {
-    pub(super) fn new(pool: &Rc<Pool>, endpoint: u64, connection: Box<H1>) -> Self {
-        Self {
-            connection,
-            endpoint,
-            pool: Rc::clone(pool),
-        }
-    }
-
-    /// Returns the connection after a complete exchange.
-    pub(super) fn return_to_pool(mut self, now: Instant) {
-        self.pool.buffers.release(&mut self.connection.input);
-        self.pool.put(self.endpoint, self.connection, now);
-    }
-}
-
 impl Pool {
     pub(crate) fn new(
         limits: PoolLimits,
-        buffers: Rc<ReadBuffers>,
         connector: Arc<UpstreamConnector>,
         admission: Admission,
     ) -> Rc<Self> {
         Rc::new(Self {
             limits,
             admission,
-            buffers,
             connector,
             h1: RefCell::default(),
             idle: Cell::new(0),
@@ -165,18 +106,19 @@ impl Pool {
         })
     }
 
-    /// Adapts the size of read buffers to the number of open connections.
-    fn fit_buffers(&self) {
-        let bytes = if self.admission.needs_small_buffers() {
-            SMALL_READ_BYTES
-        } else {
-            READ_BYTES
-        };
-        self.buffers.set_size(bytes);
+    /// Opens an HTTP/1.1 connection. Returns `None` if that fails.
+    pub(super) async fn open_h1(&self, endpoint: &Endpoint) -> Option<H1Connection> {
+        let stream = self.connect(endpoint).await.ok()?;
+        let buffer_bytes = self.buffer_bytes();
+        let counted = self.admission.upstream();
+
+        let opened = H1Connection::handshake(stream, buffer_bytes, expiry(endpoint), counted);
+        opened.await.ok()
     }
 
-    /// Returns the size in bytes beyond which an incomplete response head is rejected.
-    pub(super) fn head_bytes_max(&self) -> usize {
+    /// Returns the size of the buffers of a new HTTP/1.1 connection in bytes, which also limits a
+    /// response head.
+    fn buffer_bytes(&self) -> usize {
         let configured = self.limits.header_bytes;
         if self.admission.needs_small_buffers() {
             configured.min(SMALL_HEAD_BYTES)
@@ -206,15 +148,22 @@ impl Pool {
         connected
     }
 
-    /// The most recently used connection: the least likely one to have been closed.
-    pub(super) fn take(&self, endpoint: u64) -> Option<Box<H1>> {
+    /// Takes the most recently used connection, which is the least likely one to have been closed.
+    /// Discards those that are no longer usable.
+    pub(super) fn take(&self, endpoint: u64) -> Option<H1Connection> {
         let mut idle = self.h1.borrow_mut();
-        let taken = idle.get_mut(&endpoint)?.pop()?;
-        self.idle.set(self.idle.get() - 1);
-        Some(taken.connection)
+        let kept = idle.get_mut(&endpoint)?;
+
+        loop {
+            let connection = kept.pop()?.connection;
+            self.idle.set(self.idle.get() - 1);
+            if connection.is_usable(self.buffer_bytes()) {
+                return Some(connection);
+            }
+        }
     }
 
-    fn put(self: &Rc<Self>, endpoint: u64, connection: Box<H1>, now: Instant) {
+    fn put(self: &Rc<Self>, endpoint: u64, connection: H1Connection, now: Instant) {
         let mut idle = self.h1.borrow_mut();
         let kept = idle.entry(endpoint).or_default();
         if kept.len() < self.limits.idle && self.idle.get() < self.limits.idle_total {
@@ -296,7 +245,6 @@ impl Pool {
             !kept.is_empty()
         });
         self.idle.set(idle.values().map(Vec::len).sum());
-        self.fit_buffers();
 
         let mut shared = self.h2.borrow_mut();
         shared.retain(|_, shared| {

@@ -2,7 +2,7 @@
 
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,10 +11,15 @@ use hyper::body::{Body as _, Frame, Incoming, SizeHint};
 use slimfaas_model::queue::delivery;
 use slimfaas_platform::clock;
 use tokio::sync::mpsc;
-use tokio::sync::oneshot::error::TryRecvError;
 
-use super::h1::{H1Body, ResponseFault};
+use super::offer::{ForwardFailure, body_failure};
+use super::pool::BusyConnection;
 use crate::client::request_body::{BodyFault, UploadNote};
+use crate::rejection::Rejection;
+
+/// Data up to this size in bytes is copied. A slice would pin its whole read buffer for as long as
+/// a slow client takes.
+const COPIED_BYTES_MAX: usize = 4 * 1024;
 
 /// Bytes of a body that are read at full speed. The rest is paced, so that an endless body
 /// takes little CPU.
@@ -71,29 +76,85 @@ impl ResponsePart {
     }
 }
 
-/// A response body as it arrives.
-pub(crate) enum FunctionBody {
-    Http1(H1Body),
-    /// An HTTP/2 body, with the state of the request's upload.
-    Http2(Incoming, UploadNote),
+/// The reason why a response ended early.
+#[derive(Debug, thiserror::Error)]
+pub enum ResponseFault {
+    /// The function reset the HTTP/2 stream before the end of the body.
+    #[error("the function closed the connection")]
+    Closed,
+    /// The request body failed after the response had begun.
+    #[error("the client did not send the whole request")]
+    Request,
+    /// The connection or the HTTP/2 stream failed, or the body is invalid HTTP.
+    #[error(transparent)]
+    Http(#[from] hyper::Error),
+}
+
+/// Attributes a failed request to its body if that has failed, and otherwise to the function.
+pub(super) fn failure_of(error: &hyper::Error, note: &mut UploadNote) -> ForwardFailure {
+    if let Some(rejection) = note.take_fault() {
+        return body_failure(rejection);
+    }
+    match BodyFault::behind(error) {
+        Some(fault) => body_failure(fault.rejection()),
+        // The body was shorter than its `Content-Length`.
+        None if error.is_body_write_aborted() => ForwardFailure::ClientGone,
+        None => Rejection::ResponseFailed.into(),
+    }
+}
+
+/// A response body as it arrives, with the state of the request's upload.
+pub(crate) struct FunctionBody {
+    incoming: Incoming,
+    note: UploadNote,
+    /// The HTTP/1.1 connection; `None` for HTTP/2, whose connections are shared.
+    connection: Option<BusyConnection>,
+    /// The trailers have arrived, which end a body.
+    has_trailers: bool,
 }
 
 impl FunctionBody {
+    pub(super) fn http1(incoming: Incoming, note: UploadNote, connection: BusyConnection) -> Self {
+        Self {
+            connection: Some(connection),
+            ..Self::http2(incoming, note)
+        }
+    }
+
+    pub(super) fn http2(incoming: Incoming, note: UploadNote) -> Self {
+        Self {
+            incoming,
+            note,
+            connection: None,
+            has_trailers: false,
+        }
+    }
+
     pub(crate) fn poll_frame(
         &mut self,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, ResponseFault>>> {
-        match self {
-            Self::Http1(body) => body.poll_frame(cx),
-            Self::Http2(body, _) => match Pin::new(&mut *body).poll_frame(cx) {
-                // hyper reports a reset with NO_ERROR as the end of the body, even without
-                // END_STREAM.
-                Poll::Ready(None) if !body.is_end_stream() => {
-                    Poll::Ready(Some(Err(ResponseFault::Closed)))
-                }
-                frame => frame.map_err(ResponseFault::Http2),
-            },
-        }
+        let is_http1 = self.connection.is_some();
+        let frame = match ready!(Pin::new(&mut self.incoming).poll_frame(cx)) {
+            Some(Ok(frame)) => frame,
+            Some(Err(error)) if self.note.has_fault() || BodyFault::behind(&error).is_some() => {
+                return Poll::Ready(Some(Err(ResponseFault::Request)));
+            }
+            Some(Err(error)) => return Poll::Ready(Some(Err(error.into()))),
+            None if is_http1 || self.is_end_stream() => return Poll::Ready(None),
+            // hyper reports a reset with NO_ERROR as the end of the body, even without END_STREAM.
+            None => return Poll::Ready(Some(Err(ResponseFault::Closed))),
+        };
+
+        self.has_trailers = frame.is_trailers();
+        let frame = match frame.data_ref() {
+            // The last frame pins at most one buffer, so it is not copied.
+            Some(data) if is_http1 && data.len() <= COPIED_BYTES_MAX && !self.is_end_stream() => {
+                Frame::data(Bytes::copy_from_slice(data))
+            }
+            _ => frame,
+        };
+        Poll::Ready(Some(Ok(frame)))
     }
 
     /// Waits for the next frame, and returns `None` at the end of the body.
@@ -101,61 +162,43 @@ impl FunctionBody {
         poll_fn(|cx| self.poll_frame(cx)).await.transpose()
     }
 
-    /// Returns whether the response ended because the client did not send its whole request.
-    pub(crate) fn is_aborted_by_client(&self, fault: &ResponseFault) -> bool {
-        match (self, fault) {
-            (_, ResponseFault::Request(_)) => true,
-            (Self::Http2(_, note), ResponseFault::Http2(error)) => {
-                !note.is_empty() || BodyFault::behind(error).is_some()
-            }
-            _ => false,
-        }
-    }
-
     pub(crate) fn is_end_stream(&self) -> bool {
-        match self {
-            Self::Http1(body) => body.framing().is_over(),
-            Self::Http2(body, _) => body.is_end_stream(),
-        }
+        self.has_trailers || self.incoming.is_end_stream()
     }
 
     pub(crate) fn size_hint(&self) -> SizeHint {
-        match self {
-            Self::Http1(body) => body.size_hint(),
-            Self::Http2(body, _) => body.size_hint(),
-        }
+        self.incoming.size_hint()
     }
 
     /// Returns whether the server still expects a part of the request after its complete response
-    /// with `status`. An HTTP/2 server declines it with an error status or by resetting the stream
-    /// (RFC 9113 §8.1).
+    /// with `status`. It declines the rest with an error status, by closing the connection
+    /// (RFC 9112 §9.5), or by resetting the stream (RFC 9113 §8.1).
     pub(crate) fn expects_upload(&mut self, status: u16) -> bool {
-        match self {
-            Self::Http1(body) => body.expects_upload(status),
-            // A fault stays in the note for `finish_upload`.
-            Self::Http2(_, note) => {
-                let has_fault = !note.is_empty();
-                let is_unfinished = has_fault || note.try_recv() == Err(TryRecvError::Empty);
-                is_unfinished && delivery::is_success(status)
-            }
+        if !self.note.has_body() || !delivery::is_success(status) {
+            return false;
         }
+        self.note.is_unfinished()
+            || self
+                .connection
+                .as_ref()
+                .is_some_and(|busy| busy.connection.is_sending())
     }
 
     /// Waits until the rest of the request is sent or declined. Requires [`Self::expects_upload`].
     pub(crate) async fn finish_upload(self) -> Result<(), ResponseFault> {
-        match self {
-            Self::Http1(body) => body.finish_upload().await,
-            Self::Http2(_, note) => match note.await {
-                Ok(_fault) => Err(ResponseFault::Request(BodyFault::Short)),
-                Err(_ended) => Ok(()),
-            },
+        if let Some(busy) = self.connection {
+            busy.connection.finish_sending().await;
         }
+        if self.note.fails().await {
+            return Err(ResponseFault::Request);
+        }
+        Ok(())
     }
 
     /// Returns the connection to the pool after a complete response.
     pub(crate) fn release(self, now: clock::Instant) {
-        if let Self::Http1(body) = self {
-            body.return_to_pool(now);
+        if let Some(connection) = self.connection {
+            connection.release(now);
         }
     }
 }

@@ -4,15 +4,12 @@
 use std::io;
 use std::time::Duration;
 
-use bytes::Bytes;
 use http::header::{self, HeaderValue};
 use http::{Response, Version, request};
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
-use slimfaas_platform::net::upstream::UpstreamStream;
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, split};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, split};
 
-use super::h1::H1Body;
 use crate::wire::headers;
 
 /// Time for which one side may still send after the other has closed, so that an idle peer does not
@@ -29,9 +26,7 @@ struct RequestedUpgrade(HeaderValue);
 /// Both ends of an upgraded connection.
 pub(crate) struct Tunnel {
     pub(crate) client: OnUpgrade,
-    pub(crate) function: UpstreamStream,
-    /// Bytes that the function sent right after its response head.
-    pub(crate) ahead: Bytes,
+    pub(crate) function: Upgraded,
     pub(crate) protocol: HeaderValue,
 }
 
@@ -90,13 +85,12 @@ pub(super) fn announce(head: &mut request::Parts) -> Option<HeaderValue> {
 }
 
 impl Tunnel {
-    /// Creates the tunnel after the function's 101. Returns `None` if the client's connection
-    /// cannot be upgraded.
-    pub(super) fn new(
+    /// Takes over the function's connection after its 101. Returns `None` if one of the two
+    /// connections cannot be upgraded.
+    pub(super) async fn open(
         request: &mut request::Parts,
-        response: &Response<()>,
+        response: &mut Response<()>,
         protocol: HeaderValue,
-        body: H1Body,
     ) -> Option<Self> {
         let client = request.extensions.remove::<OnUpgrade>()?;
         let protocol = response
@@ -105,26 +99,21 @@ impl Tunnel {
             .cloned()
             .unwrap_or(protocol);
 
-        let (function, ahead) = body.into_connection().into_parts();
+        let function = hyper::upgrade::on(response).await.ok()?;
         Some(Self {
             client,
             function,
-            ahead,
             protocol,
         })
     }
 }
 
 /// Copies both ways until both sides have closed, or [`LINGER`] after one has.
-pub(crate) async fn relay(
-    client: Upgraded,
-    function: UpstreamStream,
-    ahead: &[u8],
-) -> io::Result<()> {
+pub(crate) async fn relay(client: Upgraded, function: Upgraded) -> io::Result<()> {
     let (from_client, to_client) = split(TokioIo::new(client));
-    let (from_function, to_function) = split(function);
+    let (from_function, to_function) = split(TokioIo::new(function));
     let up = copy_and_shut_down(from_client, to_function);
-    let down = copy_and_shut_down(ahead.chain(from_function), to_client);
+    let down = copy_and_shut_down(from_function, to_client);
     tokio::pin!(up, down);
 
     tokio::select! {

@@ -216,11 +216,6 @@ pub(crate) fn clean_trailers(trailers: &mut HeaderMap) {
     });
 }
 
-/// Returns the names in `Trailer`. Servers do not expect other trailers.
-pub(crate) fn announced_trailers(headers: &HeaderMap) -> Vec<HeaderName> {
-    listed_names(headers, header::TRAILER)
-}
-
 /// Joins cookies that HTTP/2 has split into several fields (RFC 9113 §8.2.3).
 pub(crate) fn join_cookies(headers: &mut HeaderMap) {
     if headers.get_all(header::COOKIE).iter().nth(1).is_some() {

@@ -24,7 +24,7 @@ use crate::wire::headers::is_forwarded;
 const HOME_RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The home of a connection's peer, as far as it is known without waiting.
-pub(crate) enum PeerHome {
+enum PeerHome {
     Known(Home),
     /// The peer's tag proves a pod that is not listed yet, or no pod is listed yet.
     Pending,
@@ -83,8 +83,7 @@ impl Connection {
 
     /// Returns the peer's home without waiting. A gateway of one namespace identifies no caller for
     /// this, and neither does the dashboard's port, whose users are operators.
-    #[inline]
-    pub(crate) fn peer_home(&self) -> PeerHome {
+    fn peer_home(&self) -> PeerHome {
         if !self.gateway().tenancy.is_cluster_wide() || self.guard().is_some() {
             return PeerHome::Known(Home::Gateway);
         }

@@ -124,7 +124,6 @@ fn gateway(registry: &Arc<Registry>) -> Gateway {
         body_memory: Arc::new(BodyMemory::new(0)),
         connector: Arc::new(UpstreamConnector::new(false)),
         origin_policy: OriginPolicy::new(&config),
-        fast_path: false,
         guarded_port: None,
         limits: config.limits,
         h2_windows: Arc::new(Semaphore::new(0)),

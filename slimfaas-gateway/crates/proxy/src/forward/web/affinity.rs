@@ -170,6 +170,7 @@ pub(crate) struct Placement {
 
 impl Placement {
     /// A synchronous call without a session.
+    #[cfg(test)]
     pub(crate) const ANY: Self = Self {
         kind: SlotUse::Synchronous,
         affinity: None,

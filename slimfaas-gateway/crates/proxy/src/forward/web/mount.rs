@@ -15,7 +15,7 @@ use crate::wire::headers;
 pub(crate) const X_FORWARDED_PREFIX: HeaderName = HeaderName::from_static("x-forwarded-prefix");
 
 /// The host and path at which a client has called a function.
-pub struct Mount {
+pub(crate) struct Mount {
     /// The path in front of the function's own paths, including that of an outer proxy; `None` with
     /// host routing.
     prefix: Option<HeaderValue>,
@@ -27,7 +27,7 @@ pub struct Mount {
 impl Mount {
     /// Describes a request whose function's own path starts at byte `path_offset`, which is 0 with
     /// host routing.
-    pub fn of(head: &request::Parts, path_offset: usize, preserves_host: bool) -> Self {
+    pub(crate) fn of(head: &request::Parts, path_offset: usize, preserves_host: bool) -> Self {
         let authority = head
             .uri
             .authority()
@@ -59,14 +59,14 @@ impl Mount {
     }
 
     /// Returns the `Host` for the function, if it is not the replica's address.
-    pub fn preserved_host(&self) -> Option<&HeaderValue> {
+    pub(crate) fn preserved_host(&self) -> Option<&HeaderValue> {
         self.host
             .as_ref()
             .filter(|host| self.preserves_host && !host.is_empty())
     }
 
     /// Sets `X-Forwarded-Prefix` in the headers for the function.
-    pub fn announce(&self, headers: &mut HeaderMap) {
+    pub(crate) fn announce(&self, headers: &mut HeaderMap) {
         if let Some(prefix) = &self.prefix {
             headers.insert(X_FORWARDED_PREFIX, prefix.clone());
         }

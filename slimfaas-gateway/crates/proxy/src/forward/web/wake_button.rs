@@ -14,11 +14,11 @@ pub(super) const ATTRIBUTES: &str = "onclick=slimfaasWake(this)";
 /// The button for a template that has none.
 pub(super) const FALLBACK: &str = "<button {{button}}>Start for one hour</button>\n";
 
-/// Sends the press, which a reload must not abort. `Accept` keeps it off the fast path.
+/// Sends the press, which a reload must not abort.
 pub(super) const SCRIPT: &str = "<script>function slimfaasWake(button) {
   button.disabled = true;
   clearTimeout(slimfaasReload);
-  const headers = { 'SlimFaas-Wake': '1', Accept: 'text/html' };
+  const headers = { 'SlimFaas-Wake': '1' };
   fetch(location.href, { method: 'HEAD', cache: 'no-store', headers })
     .finally(() => location.reload());
 }</script>\n";

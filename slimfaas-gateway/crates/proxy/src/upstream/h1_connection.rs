@@ -1,0 +1,175 @@
+//! One HTTP/1.1 connection to a function, driven by hyper's client.
+
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::task::{Context, Poll};
+
+use http::{Request, Response};
+use hyper::body::Incoming;
+use hyper::client::conn::TrySendError;
+use hyper::client::conn::http1::{self, SendRequest};
+use hyper_util::rt::TokioIo;
+use slimfaas_platform::clock::{self, Instant};
+use slimfaas_platform::net::upstream::UpstreamStream;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::task::AbortHandle;
+
+use crate::client::admission::GaugeGuard;
+use crate::client::request_body::RequestBody;
+use crate::wire::h2_limits::HEADS_MAX;
+
+/// The 1xx responses that may precede the final one.
+const INFORMATIONAL_MAX: u32 = HEADS_MAX as u32 - 1;
+
+/// An HTTP/1.1 connection to a function. Dropping it closes the connection, and so cancels its
+/// request.
+pub(super) struct H1Connection {
+    sender: SendRequest<RequestBody>,
+    task: AbortHandle,
+    /// The 1xx responses to the present request.
+    informational: Arc<AtomicU32>,
+    expires: Option<Instant>,
+    /// The limit of hyper's buffers, and so of a response head, in bytes.
+    buffer_bytes: usize,
+    _counted: GaugeGuard,
+}
+
+impl H1Connection {
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "the connection aborts its task when it is dropped"
+    )]
+    pub(super) async fn handshake(
+        stream: UpstreamStream,
+        buffer_bytes: usize,
+        expires: Option<Instant>,
+        counted: GaugeGuard,
+    ) -> hyper::Result<Self> {
+        let (sender, driver) = http1::Builder::new()
+            .max_buf_size(buffer_bytes)
+            .handshake(TokioIo::new(IgnoreWriteErrors(stream)))
+            .await?;
+
+        // The request or its body reports an error of the connection.
+        let task = tokio::task::spawn_local(driver.with_upgrades());
+        Ok(Self {
+            sender,
+            task: task.abort_handle(),
+            informational: Arc::default(),
+            expires,
+            buffer_bytes,
+            _counted: counted,
+        })
+    }
+
+    /// Returns whether the connection can take another request. One that was opened while memory
+    /// was scarce would still reject large response heads.
+    pub(super) fn is_usable(&self, buffer_bytes: usize) -> bool {
+        self.is_idle()
+            && self.expires.is_none_or(|expires| clock::now() < expires)
+            && self.buffer_bytes >= buffer_bytes
+    }
+
+    /// Sends a request, and waits for the head of the response. The error has the request if nothing
+    /// of it was sent.
+    pub(super) fn send(
+        &mut self,
+        mut request: Request<RequestBody>,
+    ) -> impl Future<Output = Result<Response<Incoming>, TrySendError<Request<RequestBody>>>> {
+        self.limit_informational_responses(&mut request);
+        self.sender.try_send_request(request)
+    }
+
+    /// Returns whether both sides have finished the exchange, and keep the connection open.
+    pub(super) fn is_idle(&self) -> bool {
+        self.sender.is_ready()
+    }
+
+    /// Returns whether hyper is still sending the request, given that the response is complete.
+    pub(super) fn is_sending(&self) -> bool {
+        !self.is_idle() && !self.sender.is_closed()
+    }
+
+    /// Waits until the request is sent, or the server has closed the connection.
+    ///
+    /// The connection is not reused: a server that ignores the body might take it for the next
+    /// request.
+    pub(super) async fn finish_sending(mut self) {
+        let _closed = self.sender.ready().await;
+    }
+
+    /// Closes the connection if the response to `request` begins with too many 1xx heads.
+    fn limit_informational_responses(&self, request: &mut Request<RequestBody>) {
+        let task = self.task.clone();
+        let informational = Arc::clone(&self.informational);
+        informational.store(0, Ordering::Relaxed);
+
+        hyper::ext::on_informational(request, move |_head| {
+            if informational.fetch_add(1, Ordering::Relaxed) >= INFORMATIONAL_MAX {
+                task.abort();
+            }
+        });
+    }
+
+    /// Returns whether the present response began with too many 1xx heads. hyper parses all that it
+    /// has read before it notices that the connection was closed for that.
+    pub(super) fn is_flooded(&self) -> bool {
+        self.informational.load(Ordering::Relaxed) > INFORMATIONAL_MAX
+    }
+}
+
+impl Drop for H1Connection {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+/// A stream that discards what it cannot write. A server may respond, for example with 413, and
+/// close the connection without reading the body. hyper would report the failed write instead of
+/// that response. Reading still notices that the connection has ended.
+struct IgnoreWriteErrors(UpstreamStream);
+
+impl AsyncRead for IgnoreWriteErrors {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_read(cx, buf)
+    }
+}
+
+impl AsyncWrite for IgnoreWriteErrors {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let written = Pin::new(&mut self.0).poll_write(cx, buf);
+        written.map(|written| Ok(written.unwrap_or(buf.len())))
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let length = |_error| bufs.iter().map(|buf| buf.len()).sum();
+        let written = Pin::new(&mut self.0).poll_write_vectored(cx, bufs);
+        written.map(|written| Ok(written.unwrap_or_else(length)))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_flush(cx).map(|_ignored| Ok(()))
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_shutdown(cx)
+    }
+}

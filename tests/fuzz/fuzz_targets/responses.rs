@@ -1,6 +1,0 @@
-//! The libFuzzer entry point of [`slimfaas_fuzz::responses`].
-#![no_main]
-
-libfuzzer_sys::fuzz_target!(|input: &[u8]| {
-    _ = slimfaas_fuzz::responses::check(input);
-});

@@ -7,7 +7,7 @@
 //! 2. The path of a command: `proposer`, `batcher`, `log`, `network`, `serve`, `writer`,
 //!    `machine`, `deliveries`.
 //! 3. The disk: `files`, `database`, `log_database`, `state_database`, `retention`, `snapshot`.
-//! 4. The cluster: `bootstrap`, `members`, `elections`, `conflict`.
+//! 4. The cluster: `bootstrap`, `members`, `conflict`.
 //! 5. Restore and recovery: `rebuild`, `inheritance`.
 
 mod batcher;
@@ -16,7 +16,6 @@ mod clock_sync;
 mod conflict;
 mod database;
 mod deliveries;
-mod elections;
 pub(crate) mod files;
 mod handle;
 pub(crate) mod inheritance;
@@ -33,7 +32,6 @@ mod options;
 mod proposer;
 pub(crate) mod rebuild;
 mod retention;
-mod runtime;
 mod serve;
 mod shared;
 mod snapshot;

@@ -1,5 +1,5 @@
 //! A node that was restarted, or has reopened its store, does not continue the term that it led,
-//! because its log may lack entries that it had sent (see `raft/log.rs` in the store).
+//! because its log may lack entries that it had sent.
 //!
 //! A term may have several leaders: openraft orders leaderships by term and node, and within a term
 //! a node with a greater id replaces one with a smaller id. `logs` checks that they do not

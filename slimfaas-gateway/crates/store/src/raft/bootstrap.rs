@@ -145,8 +145,8 @@ pub(super) async fn run(context: StoreContext, options: BootstrapOptions) {
     loop {
         match context.raft.is_initialized().await {
             Ok(false) => {}
-            Ok(true) => return elect_single_voter(&context).await,
-            Err(_raft_stopped) => return,
+            // An error means that Raft has stopped.
+            Ok(true) | Err(_) => return,
         }
 
         let waited = clock::now().saturating_duration_since(started);
@@ -196,14 +196,6 @@ fn content_lost(corrupt_files: &[PathBuf]) -> StoreProblem {
     let advice = files::CORRUPTION_ADVICE;
     let message = format!("no peer has the content of the corrupt files {paths}. {advice}");
     StoreProblem::new(ProblemKind::Corrupt, message)
-}
-
-/// The only voter of a cluster need not wait for an election timeout.
-async fn elect_single_voter(context: &StoreContext) {
-    let is_alone = context.voters().into_keys().eq([context.links.node]);
-    if is_alone && context.raft.trigger().elect().await.is_err() {
-        tracing::warn!("failed to trigger an election");
-    }
 }
 
 async fn query_peers(

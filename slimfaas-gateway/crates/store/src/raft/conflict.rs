@@ -66,13 +66,12 @@ fn decode(row: Bytes) -> codec::Result<Vec<LogId>> {
 
 #[cfg(test)]
 mod tests {
-    use openraft::CommittedLeaderId;
-
     use super::*;
+    use crate::raft::types::LeaderId;
 
     #[test]
     fn an_entry_excludes_a_committed_one_if_leaders_would_descend() {
-        let id = |term, index| LogId::new(CommittedLeaderId::new(term, 1), index);
+        let id = |term, index| LogId::new(LeaderId { term, node_id: 1 }, index);
         for (term, expected) in [
             (4, [false, true, true]),
             (5, [false; 3]),

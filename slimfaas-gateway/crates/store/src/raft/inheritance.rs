@@ -5,11 +5,9 @@
 //! dead letters or a paused queue. So the successor reports the log that it has taken over, and a
 //! member whose log adds no work to that one deletes its store at once.
 
-use openraft::CommittedLeaderId;
-
 use super::conflict;
 use super::files::StoreFiles;
-use super::types::LogId;
+use super::types::{LeaderId, LogId};
 use crate::backup::BackupHeader;
 use crate::state::entry::adds_work;
 use crate::state::tables::Result;
@@ -123,7 +121,10 @@ fn position(id: LogId) -> LogPosition {
 }
 
 fn log_id(position: LogPosition) -> LogId {
-    let leader = CommittedLeaderId::new(position.term, position.leader);
+    let leader = LeaderId {
+        term: position.term,
+        node_id: position.leader,
+    };
     LogId::new(leader, position.index)
 }
 
@@ -132,7 +133,7 @@ mod tests {
     use super::*;
 
     fn id(term: u64, index: u64) -> LogId {
-        LogId::new(CommittedLeaderId::new(term, 1), index)
+        LogId::new(LeaderId { term, node_id: 1 }, index)
     }
 
     #[test]

@@ -14,7 +14,6 @@ use slimfaas_peer::{CallError, CallKind};
 use slimfaas_platform::clock::{self, Instant};
 use tokio::sync::watch;
 
-use super::elections::ElectionState;
 use super::options::StoreOptions;
 use crate::status::{MemberStatus, UNSET};
 use crate::transport::Transport;
@@ -31,6 +30,8 @@ pub(super) mod kind {
     pub(crate) const LEAVE: u8 = 7;
     /// Asks for the node's wall clock.
     pub(crate) const CLOCK: u8 = 8;
+    pub(crate) const PRE_VOTE: u8 = 9;
+    pub(crate) const TRANSFER_LEADER: u8 = 10;
 }
 
 const HELLO_TIMEOUT: Duration = Duration::from_millis(500);
@@ -48,7 +49,9 @@ pub(super) struct PeerLinks {
     hellos: Mutex<BTreeMap<String, Hello>>,
     /// Makes this node report to peers that it has a log, so that they wait for it.
     pub(super) is_bootstrapping: AtomicBool,
-    pub(super) elections: Arc<ElectionState>,
+    /// The last contact with a leader or, as the leader, with a majority. openraft forgets it in
+    /// each election.
+    quorum_contact: Mutex<Option<Instant>>,
 }
 
 struct Hello {
@@ -127,7 +130,7 @@ impl PeerLinks {
             last_seen: Mutex::default(),
             hellos: Mutex::default(),
             is_bootstrapping: AtomicBool::new(false),
-            elections: Arc::default(),
+            quorum_contact: Mutex::default(),
         }
     }
 
@@ -146,6 +149,13 @@ impl PeerLinks {
 
     pub(super) fn last_seen(&self, node: u64) -> Option<Instant> {
         self.last_seen.lock().get(&node).copied()
+    }
+
+    /// Records a contact with a leader or a majority, if there was one, and returns the last one.
+    pub(super) fn record_quorum_contact(&self, at: Option<Instant>) -> Option<Instant> {
+        let mut contact = self.quorum_contact.lock();
+        *contact = at.max(*contact);
+        *contact
     }
 
     pub(super) fn received_hello(&self, name: String, has_log: bool) {

@@ -1,36 +1,23 @@
-//! The log for openraft.
-//!
-//! **The leader writes in parallel with its followers.** openraft sends an entry only after the
-//! leader's disk has synced it, so that every commit waits for two disks in sequence. Here, entries
-//! that this node appends as the leader are reported as written at once. This is safe because no
-//! effect of counting the leader leaves this node before its disk has synced:
-//! - entries are applied, and so answered, only once they are durable here (`writer.rs`);
-//! - the commit index sent to followers never exceeds what is durable here (`network.rs`);
-//! - votes go through the same writer in order, so a former leader's log is durable before it votes
-//!   or follows in another term;
-//! - a restarted node never resumes the leadership of its term (`read_vote`), so that no index of a
-//!   term is written twice with different content.
+//! The log for openraft: a cache of its tail, in front of the writer and the database.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
+use std::io;
 use std::ops::{Bound, Range, RangeBounds};
 use std::sync::Arc;
 
-use openraft::storage::{LogFlushed, RaftLogStorage};
-use openraft::{
-    AnyError, EntryPayload, LogIdOptionExt, LogState, OptionalSend, RaftLogReader, StorageIOError,
-};
+use openraft::storage::{IOFlushed, RaftLogStorage};
+use openraft::{LogIdOptionExt, LogState, OptionalSend, RaftLogReader};
 use parking_lot::Mutex;
 
 use super::log_database::LogDatabase;
 use super::shared::StoreShared;
-use super::types::{LogEntry, LogId, StorageError, Types, Vote};
+use super::types::{LogEntry, LogId, Types, Vote};
 use super::wire;
-use super::writer::{Job, LogChange, StateChange, WriterHandle};
+use super::writer::{Job, LogChange, WriterHandle};
 
 #[derive(Clone)]
 pub(super) struct RaftLog {
-    node_id: u64,
     database: Arc<LogDatabase>,
     disk: Arc<WriterHandle>,
     shared: Arc<StoreShared>,
@@ -39,7 +26,7 @@ pub(super) struct RaftLog {
 
 /// The tail of the log in memory, including all entries that are not durable yet.
 struct LogCache {
-    /// The last entry that openraft knows to be purged. The writer purges first.
+    /// The last entry that openraft has purged.
     purged: Option<LogId>,
     last: Option<LogId>,
     entries: BTreeMap<u64, LogEntry>,
@@ -51,7 +38,6 @@ impl RaftLog {
         database: Arc<LogDatabase>,
         disk: Arc<WriterHandle>,
         shared: Arc<StoreShared>,
-        node_id: u64,
     ) -> Self {
         let purged = *shared.log.purged.borrow();
         let last = *shared.log.durable.borrow();
@@ -62,7 +48,6 @@ impl RaftLog {
             bytes: 0,
         };
         Self {
-            node_id,
             database,
             disk,
             shared,
@@ -71,14 +56,8 @@ impl RaftLog {
     }
 
     /// Reads consecutive entries of `from..below`, up to about `bytes_max`, skipping those that
-    /// openraft has purged. If the writer has already deleted the start of the range from the disk,
-    /// only the cached entries are returned.
-    async fn read(
-        &self,
-        from: u64,
-        below: u64,
-        bytes_max: usize,
-    ) -> Result<Vec<LogEntry>, StorageError> {
+    /// openraft has purged.
+    async fn read(&self, from: u64, below: u64, bytes_max: usize) -> io::Result<Vec<LogEntry>> {
         // The cache is consulted first: an entry that it has evicted is certain to be on the disk.
         let (disk_range, cached) = self.memory.lock().lookup(from..below);
         let mut entries = self.read_disk(disk_range.clone(), bytes_max).await?;
@@ -101,11 +80,7 @@ impl RaftLog {
         Ok(entries)
     }
 
-    async fn read_disk(
-        &self,
-        range: Range<u64>,
-        bytes_max: usize,
-    ) -> Result<Vec<LogEntry>, StorageError> {
+    async fn read_disk(&self, range: Range<u64>, bytes_max: usize) -> io::Result<Vec<LogEntry>> {
         if range.is_empty() {
             return Ok(Vec::new());
         }
@@ -117,7 +92,7 @@ impl RaftLog {
             .await;
         entries.map_err(|error| {
             self.shared.read_failed(&error);
-            StorageIOError::read_logs(AnyError::new(&error)).into()
+            io::Error::other(error)
         })
     }
 
@@ -174,20 +149,11 @@ impl LogCache {
     }
 }
 
-/// Returns whether an entry may be reported as written before it is synced: this node appends it as
-/// the leader of its term, and it does not change the membership.
-fn may_report_early(node_id: u64, vote: Option<Vote>, entry: &LogEntry) -> bool {
-    let Some(vote) = vote else { return false };
-    let author = entry.log_id.leader_id;
-    let is_leader = author.node_id == node_id && vote.leader_id == author;
-    is_leader && !matches!(entry.payload, EntryPayload::Membership(_))
-}
-
 impl RaftLogReader<Types> for RaftLog {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
-    ) -> Result<Vec<LogEntry>, StorageError> {
+    ) -> io::Result<Vec<LogEntry>> {
         let from = match range.start_bound() {
             Bound::Included(from) => *from,
             Bound::Excluded(before) => before + 1,
@@ -201,26 +167,19 @@ impl RaftLogReader<Types> for RaftLog {
         self.read(from, below, usize::MAX).await
     }
 
-    /// Reads entries for a follower, which assumes that the first one is at `start`. If that was
-    /// purged meanwhile, nothing is returned, and openraft sends a heartbeat. openraft does not
-    /// check where the entries begin (databendlabs/openraft#1795).
-    async fn limited_get_log_entries(
-        &mut self,
-        start: u64,
-        end: u64,
-    ) -> Result<Vec<LogEntry>, StorageError> {
-        let entries = self.read(start, end, 2 * self.shared.budget.entry).await?;
-        let is_whole = entries
-            .first()
-            .is_some_and(|first| first.log_id.index == start);
-        Ok(if is_whole { entries } else { Vec::new() })
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<LogEntry>> {
+        self.read(start, end, 2 * self.shared.budget.entry).await
+    }
+
+    async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
+        Ok(*self.shared.log.vote.lock())
     }
 }
 
 impl RaftLogStorage<Types> for RaftLog {
     type LogReader = Self;
 
-    async fn get_log_state(&mut self) -> Result<LogState<Types>, StorageError> {
+    async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
         let memory = self.memory.lock();
         Ok(LogState {
             last_purged_log_id: memory.purged,
@@ -232,131 +191,88 @@ impl RaftLogStorage<Types> for RaftLog {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
-        let saved = self
-            .disk
-            .ask(|done| Job::Log(LogChange::SaveVote(*vote, done)))
-            .await;
-        saved.map_err(|error| StorageIOError::write_vote(AnyError::new(&error)))?;
+    async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
+        let save = |done| Job::Log(LogChange::SaveVote(*vote, done));
+        self.disk.ask(save).await?;
         *self.shared.log.vote.lock() = Some(*vote);
         Ok(())
     }
 
-    /// A leadership ends with its process. Entries that it reported as written may be lost, and
-    /// their indices must not get other content in the same term.
-    async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
-        let mut vote = *self.shared.log.vote.lock();
-        if let Some(vote) = &mut vote
-            && vote.leader_id.node_id == self.node_id
-        {
-            vote.committed = false;
-        }
-        Ok(vote)
-    }
-
     /// Only publishes the index. The writer stores it with the next entry.
-    async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
+    async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         let news = &self.shared.log.news;
         news.send_modify(|news| news.committed = committed.index());
         Ok(())
     }
 
-    /// Caches entries, and queues them for the writer. `callback` tells openraft that they count as
-    /// written: at once for the leader's own entries, and otherwise after their sync.
-    async fn append<I>(
-        &mut self,
-        entries: I,
-        callback: LogFlushed<Types>,
-    ) -> Result<(), StorageError>
+    /// Caches entries, from where openraft replicates them at once. The writer calls `flushed`
+    /// after their sync.
+    async fn append<I>(&mut self, entries: I, flushed: IOFlushed<Types>) -> io::Result<()>
     where
         I: IntoIterator<Item = LogEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
         let entries: Vec<LogEntry> = entries.into_iter().collect();
-        let vote = *self.shared.log.vote.lock();
         self.cache(&entries);
 
         let last_index = entries.last().map(|entry| entry.log_id.index);
         let news = &self.shared.log.news;
         news.send_modify(|news| news.appended = last_index);
 
-        // The leader does not wait for its own disk; the module comment explains why that is safe.
-        let reports_early = entries
-            .iter()
-            .all(|entry| may_report_early(self.node_id, vote, entry));
-        let (early_callback, sync_callback) = if reports_early {
-            (Some(callback), None)
-        } else {
-            (None, Some(callback))
-        };
-
-        let append = LogChange::Append {
-            entries,
-            flushed: sync_callback,
-        };
-        self.disk
-            .submit(Job::Log(append))
-            .map_err(|error| StorageIOError::write_logs(AnyError::new(&error)))?;
-
-        if let Some(callback) = early_callback {
-            callback.log_io_completed(Ok(()));
-        }
-        Ok(())
+        let append = LogChange::Append { entries, flushed };
+        Ok(self.disk.submit(Job::Log(append))?)
     }
 
-    async fn truncate(&mut self, log_id: LogId) -> Result<(), StorageError> {
-        let before = self
-            .read(log_id.index.saturating_sub(1), log_id.index, usize::MAX)
-            .await?;
-        let previous = before.last().map(|entry| entry.log_id);
-
+    async fn truncate_after(&mut self, kept: Option<LogId>) -> io::Result<()> {
         let last = {
             let mut memory = self.memory.lock();
-            memory.retain(|index| index < log_id.index);
-            memory.last = previous.or(memory.purged.max(*self.shared.log.purged.borrow()));
+            memory.retain(|index| index < kept.next_index());
+            if kept.next_index() < memory.last.next_index() {
+                memory.last = kept.max(memory.purged);
+            }
             memory.last
         };
 
-        let done = self
-            .disk
-            .ask(|done| Job::Log(LogChange::Truncate(last, done)))
-            .await;
-        done.map_err(|error| StorageIOError::write_logs(AnyError::new(&error)).into())
+        let truncate = |done| Job::Log(LogChange::Truncate(last, done));
+        Ok(self.disk.ask(truncate).await?)
     }
 
-    async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
-        {
-            let mut memory = self.memory.lock();
-            memory.retain(|index| index > log_id.index);
-            memory.purged = memory.purged.max(Some(log_id));
-            memory.last = memory.last.max(memory.purged);
-        }
+    /// Lets the next write of the log delete the entries, as far as the durable state includes them.
+    async fn purge(&mut self, upto: LogId) -> io::Result<()> {
+        let mut memory = self.memory.lock();
+        memory.retain(|index| index > upto.index);
+        memory.purged = memory.purged.max(Some(upto));
+        memory.last = memory.last.max(memory.purged);
 
-        if Some(log_id) <= *self.shared.log.purged.borrow() {
-            return Ok(());
-        }
-
-        // openraft purges as soon as it has requested the installation of a snapshot. Entries that
-        // it appended before that is durable would leave a gap in the log after a crash.
-        let done = self.disk.change(StateChange::AwaitInstall(log_id)).await;
-        done.map_err(|error| StorageIOError::write_logs(AnyError::new(&error)).into())
+        let unneeded_by_state = *self.shared.log.purged.borrow();
+        let released = memory
+            .purged
+            .next_index()
+            .min(unneeded_by_state.next_index());
+        self.database.release(released);
+        Ok(())
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use openraft::CommittedLeaderId;
+    use openraft::EntryPayload;
 
     use super::*;
-    use crate::raft::types::{EntryContent, Membership};
+    use crate::raft::types::{EntryContent, LeaderId};
 
     const TERM: u64 = 5;
-    const THIS_NODE: u64 = 1;
     const PEER: u64 = 2;
 
     fn entry(author: u64, index: u64) -> LogEntry {
         LogEntry {
-            log_id: LogId::new(CommittedLeaderId::new(TERM, author), index),
+            log_id: LogId::new(
+                LeaderId {
+                    term: TERM,
+                    node_id: author,
+                },
+                index,
+            ),
             payload: EntryPayload::Normal(EntryContent("command".into())),
         }
     }
@@ -373,37 +289,6 @@ mod tests {
             cache.push(entry(PEER, index));
         }
         cache
-    }
-
-    #[test]
-    fn only_the_leader_of_its_term_reports_an_entry_before_the_sync() {
-        for (author, vote, expected) in [
-            (THIS_NODE, Some(Vote::new_committed(TERM, THIS_NODE)), true),
-            (THIS_NODE, Some(Vote::new(TERM + 1, THIS_NODE)), false),
-            (THIS_NODE, Some(Vote::new_committed(TERM + 1, PEER)), false),
-            (THIS_NODE, None, false),
-            (PEER, Some(Vote::new_committed(TERM, PEER)), false),
-            (PEER, Some(Vote::new_committed(TERM + 1, THIS_NODE)), false),
-        ] {
-            let is_early = may_report_early(THIS_NODE, vote, &entry(author, 1));
-            assert_eq!(is_early, expected, "{author} {vote:?}");
-        }
-    }
-
-    #[test]
-    fn a_membership_change_is_reported_only_after_the_sync() {
-        let vote = Some(Vote::new_committed(TERM, THIS_NODE));
-
-        for (payload, expected) in [
-            (EntryPayload::Blank, true),
-            (EntryPayload::Membership(Membership::default()), false),
-        ] {
-            let entry = LogEntry {
-                payload,
-                ..entry(THIS_NODE, 1)
-            };
-            assert_eq!(may_report_early(THIS_NODE, vote, &entry), expected);
-        }
     }
 
     #[test]

@@ -57,7 +57,7 @@ impl NodeIdentity {
     }
 }
 
-/// All methods but [`LogDatabase::pin`] and [`LogDatabase::release`] block.
+/// All methods block, except those for pins and released entries.
 pub(crate) struct LogDatabase {
     pub(super) database: Database,
     front: Mutex<LogFront>,
@@ -68,7 +68,7 @@ pub(crate) struct LogDatabase {
 struct LogFront {
     /// Entries below this index are deleted.
     deleted: u64,
-    /// The durable state needs no entry below this index.
+    /// Neither the durable state nor openraft needs an entry below this index.
     released: u64,
     /// Number of readers by the first entry that they may need.
     pins: BTreeMap<u64, u32>,
@@ -260,6 +260,11 @@ impl LogDatabase {
     /// need.
     pub(super) fn release(&self, below: u64) {
         self.front.lock().released = below;
+    }
+
+    /// Returns the index of the last [`Self::release`].
+    pub(super) fn released(&self) -> u64 {
+        self.front.lock().released
     }
 
     pub(super) fn pin(self: &Arc<Self>) -> LogPin {

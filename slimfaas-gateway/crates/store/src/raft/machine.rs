@@ -1,19 +1,22 @@
 //! The state machine for openraft. Building a snapshot is free: the state is copied only when a
 //! peer needs it.
 
+use std::io;
 use std::sync::Arc;
 
-use openraft::storage::RaftStateMachine;
-use openraft::{AnyError, OptionalSend, RaftSnapshotBuilder, Snapshot, StorageIOError};
+use futures::{Stream, TryStreamExt as _};
+use openraft::storage::{EntryResponder, RaftStateMachine};
+use openraft::{OptionalSend, RaftSnapshotBuilder};
 
 use super::shared::StoreShared;
-use super::snapshot::{self, SnapshotSource};
+use super::snapshot::SnapshotSource;
 use super::types::{
-    EntryReplies, LogEntry, LogId, SnapshotImage, SnapshotMeta, StorageError, StoredMembership,
-    StoredState, Types,
+    LogId, Snapshot, SnapshotImage, SnapshotMeta, StoredMembership, StoredState, Types,
 };
 use super::writer::{Job, StateChange, WriterHandle};
 use crate::state::snapshot::rows_of;
+
+pub(super) type Raft = openraft::Raft<Types, StateMachine>;
 
 #[derive(Clone)]
 pub(super) struct StateMachine {
@@ -29,15 +32,16 @@ impl StateMachine {
     }
 
     /// Returns a snapshot that has at least the applied entries.
-    async fn image(&self) -> Result<Snapshot<Types>, StorageError> {
-        let (last, membership) = self.applied();
-        let readable = self.disk.make_readable(&self.shared).await;
-        readable.map_err(|error| StorageIOError::read_state_machine(AnyError::new(&error)))?;
+    async fn image(&self) -> io::Result<Snapshot> {
+        let (last_log_id, last_membership) = self.applied();
+        self.disk.make_readable(&self.shared).await?;
 
-        let snapshot = Box::new(SnapshotImage::Stored(Arc::new(self.source.clone())));
         Ok(Snapshot {
-            meta: snapshot::meta(last, membership),
-            snapshot,
+            meta: SnapshotMeta {
+                last_log_id,
+                last_membership,
+            },
+            snapshot: SnapshotImage::Stored(Arc::new(self.source.clone())),
         })
     }
 
@@ -60,60 +64,59 @@ impl StateMachine {
 }
 
 impl RaftSnapshotBuilder<Types> for StateMachine {
-    async fn build_snapshot(&mut self) -> Result<Snapshot<Types>, StorageError> {
+    type SnapshotData = SnapshotImage;
+
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         self.image().await
     }
 }
 
 impl RaftStateMachine<Types> for StateMachine {
+    type SnapshotData = SnapshotImage;
     type SnapshotBuilder = Self;
 
-    async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), StorageError> {
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
         Ok(self.applied())
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<EntryReplies>, StorageError>
+    async fn apply<S>(&mut self, entries: S) -> io::Result<()>
     where
-        I: IntoIterator<Item = LogEntry> + OptionalSend,
-        I::IntoIter: OptionalSend,
+        S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + OptionalSend,
     {
-        let entries = entries.into_iter().collect();
-        let answers = self.disk.ask(|done| Job::Apply { entries, done }).await;
-        answers.map_err(|error| StorageIOError::write_state_machine(AnyError::new(&error)).into())
+        let (entries, responders): (Vec<_>, Vec<_>) = entries.try_collect().await?;
+        let replies = self.disk.ask(|done| Job::Apply { entries, done }).await?;
+
+        for (responder, reply) in responders.into_iter().zip(replies) {
+            if let Some(responder) = responder {
+                responder.send(reply);
+            }
+        }
+        Ok(())
     }
 
     async fn get_snapshot_builder(&mut self) -> Self {
         self.clone()
     }
 
-    async fn begin_receiving_snapshot(&mut self) -> Result<Box<SnapshotImage>, StorageError> {
-        // Only for openraft's own transfer, which `serve.rs` replaces.
-        Ok(self.image().await?.snapshot)
-    }
-
     async fn install_snapshot(
         &mut self,
         meta: &SnapshotMeta,
-        snapshot: Box<SnapshotImage>,
-    ) -> Result<(), StorageError> {
+        snapshot: SnapshotImage,
+    ) -> io::Result<()> {
         // Released once the rows are installed.
-        let _received = match *snapshot {
+        let _received = match snapshot {
             SnapshotImage::Received(received) => Some(received),
             SnapshotImage::Stored(source) => {
-                self.copy(&*source).await.map_err(|error| {
-                    StorageIOError::write_snapshot(None, AnyError::error(error))
-                })?;
+                self.copy(&*source).await.map_err(io::Error::other)?;
                 None
             }
         };
 
         let meta = Box::new(meta.clone());
-        let installed = self.disk.change(StateChange::Install(meta)).await;
-        installed
-            .map_err(|error| StorageIOError::write_snapshot(None, AnyError::new(&error)).into())
+        Ok(self.disk.change(StateChange::Install(meta)).await?)
     }
 
-    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<Types>>, StorageError> {
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
         if self.shared.applied.lock().last.is_none() {
             return Ok(None);
         }

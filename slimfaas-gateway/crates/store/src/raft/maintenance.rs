@@ -1,17 +1,19 @@
 //! Background maintenance: registers this process in the state, fires timers, declares silent
-//! processes dead, and reports purges to Raft. Each loop returns when Raft has ended.
+//! processes dead, lets a stuck leader be replaced, and reports purges to Raft.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::Raft;
-use openraft::error::Fatal;
-use slimfaas_platform::clock::Instant;
+use openraft::LogIdOptionExt;
+use openraft::async_runtime::WatchReceiver as _;
+use openraft::errors::Fatal;
+use slimfaas_platform::clock::{self, Instant};
 use tokio::sync::watch;
 
+use super::machine::Raft;
 use super::proposer::StoreContext;
-use super::types::{LogId, Types};
+use super::types::{LogId, Types, Vote};
 use crate::state::queue::command::{Command, Reply};
 use crate::state::queue::request::PeerRun;
 
@@ -28,6 +30,13 @@ pub(super) const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A process that answers, but has applied none of the entries that it lacks for this long, is
 /// declared dead too.
 const STUCK_MAX: Duration = Duration::from_secs(5);
+
+/// A leader that has been unable to commit for this long pauses its heartbeats.
+const STALL_MAX: Duration = Duration::from_secs(5);
+const STALL_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Length of that pause, which leaves time for several elections.
+const HEARTBEAT_PAUSE: Duration = Duration::from_secs(2);
 
 /// Sleep of a node that has no timer to fire. A new timer or leader ends it early.
 const IDLE_WAIT: Duration = Duration::from_secs(3600);
@@ -83,7 +92,7 @@ async fn propose_registration(
 /// Proposes an entry when a timer of the queue is due, if this node leads.
 pub(super) async fn run_timers(context: StoreContext) {
     let mut next_due = context.shared.next_due.subscribe();
-    let mut metrics = context.raft.server_metrics();
+    let mut role = context.shared.role.subscribe();
 
     loop {
         let current_due_ms = *next_due.borrow_and_update();
@@ -102,7 +111,7 @@ pub(super) async fn run_timers(context: StoreContext) {
             tokio::select! {
                 biased;
                 changed = next_due.changed() => if changed.is_err() { return },
-                changed = metrics.changed() => if changed.is_err() { return },
+                changed = role.changed() => if changed.is_err() { return },
                 () = tokio::time::sleep(wait) => {}
             }
         }
@@ -199,9 +208,71 @@ impl PeerLiveness {
     }
 }
 
-/// Tells Raft which entries the writer has purged, so that followers that lack them get a snapshot.
-/// The writer does not wait for this: openraft postpones a purge for as long as a follower is being
-/// sent the entries.
+/// The position at which a leader is unable to commit.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct LeaderStall {
+    vote: Vote,
+    committed: Option<LogId>,
+}
+
+impl LeaderStall {
+    /// Returns `None` unless this node leads, and either has an uncommitted entry or no answer from a
+    /// majority.
+    fn observe(context: &StoreContext) -> Option<Self> {
+        if !context.is_leader() {
+            return None;
+        }
+
+        let contact = context.last_quorum_contact();
+        let has_quorum = contact.is_some_and(|at| clock::now() - at < STALL_POLL_INTERVAL);
+
+        let metrics = context.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        if has_quorum && metrics.local_committed.index() == metrics.last_log_index {
+            return None;
+        }
+        Some(Self {
+            vote: metrics.vote,
+            committed: metrics.local_committed,
+        })
+    }
+}
+
+/// Pauses the heartbeats of a leader that cannot commit, since they keep its followers from electing
+/// another one. Entries have a connection of their own, which may fail while heartbeats still arrive.
+///
+/// A transfer would not help: no follower has the leader's last entry. openraft's
+/// `quorum_loss_probe_interval` acts as soon as the lease ends, and so after each slow sync.
+pub(super) async fn replace_stuck_leader(context: StoreContext) {
+    let mut previous = None;
+    let mut since = clock::now();
+
+    loop {
+        tokio::time::sleep(STALL_POLL_INTERVAL).await;
+
+        let stall = LeaderStall::observe(&context);
+        if stall.is_none() || stall != previous {
+            previous = stall;
+            since = clock::now();
+        } else if clock::now() - since >= STALL_MAX {
+            pause_heartbeats(&context.raft).await;
+            since = clock::now();
+        }
+    }
+}
+
+/// Sends no heartbeats for [`HEARTBEAT_PAUSE`], or until this node no longer leads.
+async fn pause_heartbeats(raft: &Raft) {
+    let mut metrics = raft.server_metrics();
+    let replaced = metrics.wait_until(|now| !now.state.is_leader());
+
+    raft.runtime_config().heartbeat(false);
+    let _ = tokio::time::timeout(HEARTBEAT_PAUSE, replaced).await;
+    raft.runtime_config().heartbeat(true);
+}
+
+/// Asks Raft to purge the entries that the state no longer needs. Followers that lack them then get
+/// a snapshot.
 pub(super) async fn report_purges(context: StoreContext) {
     let mut purged = context.shared.log.purged.subscribe();
     loop {
@@ -217,9 +288,9 @@ pub(super) async fn report_purges(context: StoreContext) {
     }
 }
 
-async fn report_purge(raft: &Raft<Types>, upto: LogId) -> Result<(), Fatal<u64>> {
+async fn report_purge(raft: &Raft, upto: LogId) -> Result<(), Fatal<Types>> {
     // openraft purges only what a snapshot covers. Here a snapshot costs nothing.
-    while raft.metrics().borrow().snapshot < Some(upto) {
+    while raft.metrics().borrow_watched().snapshot < Some(upto) {
         raft.trigger().snapshot().await?;
         // After a timeout, another snapshot is triggered.
         let _ = raft

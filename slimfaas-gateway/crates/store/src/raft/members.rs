@@ -12,8 +12,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::error::{ClientWriteError, RaftError};
-use openraft::{ChangeMembers, Raft, RaftMetrics};
+use openraft::async_runtime::WatchReceiver as _;
+use openraft::errors::{ClientWriteError, RaftError};
+use openraft::{ChangeMembers, RaftMetrics};
 use parking_lot::Mutex;
 use slimfaas_model::net::peer::{DesiredNodes, Peer};
 use slimfaas_platform::clock::{self, Instant};
@@ -21,6 +22,7 @@ use slimfaas_platform::workers::changed_or_pending;
 use tokio::sync::Notify;
 
 use super::links::PeerLinks;
+use super::machine::Raft;
 use super::proposer::StoreContext;
 use super::types::{RaftMember, Types};
 use crate::status::{MemberStatus, ProblemKind, UNSET};
@@ -237,7 +239,7 @@ pub(super) async fn run(context: StoreContext, departures: Departures) {
             continue;
         }
 
-        let metrics = raft.metrics().borrow().clone();
+        let metrics = raft.metrics().borrow_watched().clone();
         let discovered_peers = peers.borrow_and_update().clone();
         let desired = desired.borrow_and_update().clone();
         let mut view = observe(
@@ -259,7 +261,7 @@ pub(super) async fn run(context: StoreContext, departures: Departures) {
 }
 
 /// Makes the next change of the membership, if one is needed.
-async fn reconcile(raft: &Raft<Types>, view: &MembershipView) {
+async fn reconcile(raft: &Raft, view: &MembershipView) {
     let change = plan(view);
 
     // Ticks only send heartbeats. A leader without peers needs none, and an idle laptop can sleep.
@@ -278,7 +280,7 @@ async fn reconcile(raft: &Raft<Types>, view: &MembershipView) {
 /// discovered peers answer.
 async fn observe(
     links: &PeerLinks,
-    metrics: &RaftMetrics<u64, RaftMember>,
+    metrics: &RaftMetrics<Types>,
     discovered_peers: &[Peer],
     desired: &DesiredNodes,
     leaving: BTreeSet<u64>,
@@ -324,7 +326,7 @@ async fn observe(
 }
 
 /// Returns the members that have almost all of the leader's log.
-fn caught_up(metrics: &RaftMetrics<u64, RaftMember>) -> BTreeSet<u64> {
+fn caught_up(metrics: &RaftMetrics<Types>) -> BTreeSet<u64> {
     let last = metrics.last_log_index.unwrap_or(0);
     let replication = metrics.replication.iter().flatten();
     replication
@@ -339,9 +341,9 @@ fn may_join(links: &PeerLinks, peer: &MemberStatus) -> bool {
     is_new || peer.cluster == links.cluster()
 }
 
-type MembershipError = RaftError<u64, ClientWriteError<u64, RaftMember>>;
+type MembershipError = RaftError<Types, ClientWriteError<Types>>;
 
-async fn apply(raft: &Raft<Types>, change: MembershipChange) -> Result<(), MembershipError> {
+async fn apply(raft: &Raft, change: MembershipChange) -> Result<(), MembershipError> {
     let members = match change {
         MembershipChange::AddLearner { node, name } => {
             let wait_for_catch_up = false;

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::join_all;
+use openraft::async_runtime::WatchReceiver as _;
 use slimfaas_platform::clock;
 use slimfaas_platform::workers::{changed_or_pending, send_if_changed};
 
@@ -408,7 +409,7 @@ async fn agree(inner: &StoreInner) {
 /// from the current ones. A failure is retried with the next reports.
 async fn propose_limits_and_version(context: &StoreContext, local: &MemberStatus) {
     let peers = context.shared.peer_reports();
-    let membership = Arc::clone(&context.raft.metrics().borrow().membership_config);
+    let membership = Arc::clone(&context.raft.metrics().borrow_watched().membership_config);
     // One element per member, which is `None` if that member has not reported.
     let reports: Vec<_> = membership
         .nodes()

@@ -6,8 +6,9 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use futures::FutureExt;
+use openraft::async_runtime::WatchReceiver as _;
 use openraft::metrics::RaftServerMetrics;
-use openraft::{Config, LogIdOptionExt, Raft, ServerState, SnapshotPolicy};
+use openraft::{Config, LogIdOptionExt, ServerState, SnapshotPolicy};
 use slimfaas_model::time::duration::millis;
 use slimfaas_platform::clock::{self, Instant};
 use slimfaas_platform::workers::{WorkerFailure, Workers, send_if_changed, wait_or_pending};
@@ -17,17 +18,17 @@ use super::files::{self, StoreFiles};
 use super::links::{PeerLinks, RaftCallError, kind};
 use super::log::RaftLog;
 use super::log_database::NodeIdentity;
-use super::machine::StateMachine;
-use super::network::{HEARTBEAT, RaftPeers};
+use super::machine::{Raft, StateMachine};
+use super::network::{HEARTBEAT, LEASE, RaftPeers};
 use super::options::{Storage, StoreOptions};
 use super::proposer::{self, Proposal, StoreContext};
 use super::retention::LogRetention;
 use super::serve::StoreServer;
 use super::shared::StoreShared;
 use super::snapshot::SnapshotSource;
-use super::types::{RaftMember, Types};
+use super::types::{Entropy, RaftRuntime, Types};
 use super::writer::{Job, StoreWriter, WriterHandle};
-use super::{bootstrap, clock_sync, elections, maintenance, members};
+use super::{bootstrap, clock_sync, maintenance, members};
 use crate::budget::VOLUME_BYTES_MIN;
 use crate::state::queue::command::Command;
 use crate::state::tables::{self, TableError};
@@ -41,6 +42,9 @@ pub(super) const PEER_DOWN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum wait for this node's removal from the voters, without which the remaining nodes may have
 /// no majority.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Maximum wait for the successor of a stopping leader, after which the peers elect one anyway.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A stopping node gives up after this many rounds in a row without a majority. A single round can
 /// also fail because a peer is busy, or slow to connect.
@@ -173,7 +177,6 @@ impl OpenedFiles {
             Arc::clone(&self.source.files.log),
             Arc::clone(&self.disk),
             Arc::clone(shared),
-            self.identity.node,
         );
         let machine = StateMachine {
             source: self.source.clone(),
@@ -199,10 +202,11 @@ impl OpenedFiles {
         &self,
         links: &Arc<PeerLinks>,
         shared: &Arc<StoreShared>,
-    ) -> Result<Raft<Types>, StoreProblem> {
+    ) -> Result<Raft, StoreProblem> {
         let (log, machine) = self.storage(shared);
         let network = RaftPeers::new(Arc::clone(links), Arc::clone(shared));
-        let error = match Raft::new(links.node, Arc::new(config()), network, log, machine).await {
+        let starting = Raft::new(links.node, Arc::new(config()), network, log, machine);
+        let error = match RaftRuntime::scope(Entropy::next_u64(), starting).await {
             Ok(raft) => return Ok(raft),
             Err(error) => error,
         };
@@ -354,8 +358,7 @@ fn spawn_proposers(
     context: &StoreContext,
     submissions: mpsc::Receiver<proposer::Submission>,
 ) -> mpsc::Sender<Proposal> {
-    let shared = Arc::clone(&context.shared);
-    let sequencer = proposer::run_sequencer(context.raft.clone(), shared, submissions);
+    let sequencer = proposer::run_sequencer(context.clone(), submissions);
     workers.spawn("store-sequencer", sequencer.map(Ok));
 
     let (sender, proposals) = mpsc::channel(proposer::PROPOSALS_MAX);
@@ -365,23 +368,18 @@ fn spawn_proposers(
 }
 
 fn spawn_maintenance(workers: &mut Workers, context: &StoreContext, options: &StoreOptions) {
-    let elections = elections::run(
-        context.raft.clone(),
-        context.links.node,
-        Arc::clone(&context.links.elections),
-        Arc::clone(&context.shared),
-    );
     let presence = maintenance::register_process(context.clone());
     let timers = maintenance::run_timers(context.clone());
     let dead_peers = maintenance::detect_dead_peers(context.clone());
     let clocks = clock_sync::run(context.clone(), options.trusts_clock_at_start);
+    let stalls = maintenance::replace_stuck_leader(context.clone());
     let purges = maintenance::report_purges(context.clone());
 
-    workers.spawn("store-elections", elections.map(Ok));
     workers.spawn("store-presence", presence.map(Ok));
     workers.spawn("store-timers", timers.map(Ok));
     workers.spawn("store-peers", dead_peers.map(Ok));
     workers.spawn("store-clocks", clocks.map(Ok));
+    workers.spawn("store-stalls", stalls.map(Ok));
     workers.spawn("store-purges", purges.map(Ok));
 }
 
@@ -412,15 +410,18 @@ fn config() -> Config {
     Config {
         cluster_name: "slimfaas".to_owned(),
         heartbeat_interval: millis(HEARTBEAT),
-        // `elections` replaces openraft's timer. The maximum still is the leader's lease. The range
-        // has one value, because openraft draws it from a generator that a simulation cannot seed.
-        enable_elect: false,
-        election_timeout_min: millis(elections::LEASE) - 1,
-        election_timeout_max: millis(elections::LEASE),
+        // A follower starts an election once the leader has been silent for the lease, which is the
+        // maximum, and for a random time in this range: after 390 to 560 ms.
+        election_timeout_min: millis(HEARTBEAT) + 10,
+        election_timeout_max: millis(LEASE),
+        enable_pre_vote: Some(true),
+        // The followers write an entry in parallel with the leader.
+        broadcast_submitted_on_append: Some(true),
+        // An older copy of a follower's volume may have been restored.
+        allow_log_reversion: Some(true),
         // `retention` replaces these: it counts bytes, openraft counts entries.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
-        replication_lag_threshold: u64::MAX,
         ..Config::default()
     }
 }
@@ -435,9 +436,10 @@ impl StoreNode {
         }
     }
 
-    /// Hands this process's deliveries to the peers. Leaves the voters if this node was scaled
-    /// down, or if their number is even: that tolerates no more failures than one voter less, and
-    /// with two voters the other one could not continue if this one returned with an empty volume.
+    /// Hands this process's deliveries and its leadership to the peers. Leaves the voters if this
+    /// node was scaled down, or if their number is even: that tolerates no more failures than one
+    /// voter less, and with two voters the other one could not continue if this one returned with an
+    /// empty volume.
     async fn hand_over(&self) {
         let context = &self.context;
         let me = *context.shared.process.id.borrow();
@@ -451,6 +453,16 @@ impl StoreNode {
         let should_leave = is_surplus || voters.is_multiple_of(2);
         if should_leave && voters > 1 {
             self.leave_voters(me.node).await;
+        }
+
+        // This node stays until its successor is elected, which may need its vote. It must not
+        // become the leader again if the transfer takes long.
+        context.raft.runtime_config().elect(false);
+        if context.transfer_leadership().await {
+            let mut metrics = context.raft.server_metrics();
+            let succeeded =
+                metrics.wait_until(|now| now.current_leader.is_some_and(|id| id != me.node));
+            let _ = tokio::time::timeout(TRANSFER_TIMEOUT, succeeded).await;
         }
     }
 
@@ -494,12 +506,12 @@ impl StoreNode {
         }
 
         let mut metrics = raft.server_metrics();
-        let removed = metrics.wait_for(|metrics| has_left(metrics, me));
+        let removed = metrics.wait_until(|metrics| has_left(metrics, me));
         let _ = tokio::time::timeout(LEAVE_TIMEOUT, removed).await;
     }
 }
 
-fn has_left(metrics: &RaftServerMetrics<u64, RaftMember>, me: u64) -> bool {
+fn has_left(metrics: &RaftServerMetrics<Types>, me: u64) -> bool {
     let is_voter = metrics.membership_config.voter_ids().any(|id| id == me);
     // A leader keeps leading until its peers have the change too.
     !is_voter && metrics.state != ServerState::Leader
@@ -507,8 +519,8 @@ fn has_left(metrics: &RaftServerMetrics<u64, RaftMember>, me: u64) -> bool {
 
 /// Returns some time after Raft's own task has ended, for example by a panic. A node without it
 /// looks healthy and does nothing.
-async fn raft_ended(raft: &Raft<Types>) {
-    // The task closes the channel when it ends. Unlike `metrics`, it does not change with each entry.
+async fn raft_ended(raft: &Raft) {
+    // The task closes the channel when it ends.
     let mut metrics = raft.server_metrics();
     while metrics.changed().await.is_ok() {}
     tokio::time::sleep(REASON_TIMEOUT).await;
@@ -546,7 +558,7 @@ async fn publish_role(context: StoreContext) {
     }
 }
 
-fn role_of(me: u64, metrics: &RaftServerMetrics<u64, RaftMember>, shared: &StoreShared) -> Role {
+fn role_of(me: u64, metrics: &RaftServerMetrics<Types>, shared: &StoreShared) -> Role {
     // Raft does not learn of another leader while it waits for the disk, or is cut off.
     let is_outdated = shared.has(ProblemKind::DiskStalled) || shared.has(ProblemKind::NoLeader);
     let leader_id = if is_outdated {

@@ -13,7 +13,9 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use openraft::Raft;
+use openraft::async_runtime::WatchReceiver as _;
+use openraft::errors::{ClientWriteError, RaftError};
+use openraft::{Instant as _, ReadPolicy};
 use slimfaas_model::codec::{Codec, Reader};
 use slimfaas_platform::clock::{self, Instant};
 use slimfaas_platform::workers::wait_or_pending;
@@ -22,8 +24,9 @@ use tokio::sync::{mpsc, oneshot};
 use super::batcher::Batcher;
 use super::links::{CallRefusal, PeerLinks, RaftCallError, kind};
 use super::log_database::NodeIdentity;
+use super::machine::Raft;
 use super::shared::StoreShared;
-use super::types::{EntryContent, EntryReplies, Types};
+use super::types::{EntryContent, EntryReplies};
 use super::writer::{Job, LogChange, WriterHandle, WriterStopped};
 use crate::state::entry::{Batch, BatchReply, encode_entry};
 use crate::state::queue::command::{Command, Reply};
@@ -50,6 +53,9 @@ const ENTRY_WAIT_PERCENT: u32 = 100;
 /// poll interval.
 const CONGESTION_DELAY_MAX: Duration = Duration::from_millis(500);
 const CONGESTION_POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// Maximum wait for the commit of an entry. Its proposers then submit their batches again.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Batches that wait on the leader, from all nodes; each has about the size of an entry at most.
 pub(super) const SUBMISSIONS_MAX: usize = 64;
@@ -97,7 +103,7 @@ impl ProposalState {
 /// State shared by the store's workers.
 #[derive(Clone)]
 pub(super) struct StoreContext {
-    pub(super) raft: Raft<Types>,
+    pub(super) raft: Raft,
     pub(super) links: Arc<PeerLinks>,
     pub(super) shared: Arc<StoreShared>,
     pub(super) disk: Arc<WriterHandle>,
@@ -116,13 +122,13 @@ enum ProposeAttempt {
 impl StoreContext {
     /// Returns whether this node leads, as far as it knows.
     pub(super) fn is_leader(&self) -> bool {
-        self.raft.metrics().borrow().current_leader == Some(self.links.node)
+        self.raft.metrics().borrow_watched().current_leader == Some(self.links.node)
     }
 
     /// The leader's id and name, if known.
     pub(super) fn leader(&self) -> Option<(u64, String)> {
         let metrics = self.raft.metrics();
-        let metrics = metrics.borrow();
+        let metrics = metrics.borrow_watched();
         let leader = metrics.current_leader?;
         let member = metrics.membership_config.membership().get_node(&leader)?;
         Some((leader, member.name.clone()))
@@ -131,7 +137,7 @@ impl StoreContext {
     /// The voters that this node knows, with their names.
     pub(super) fn voters(&self) -> BTreeMap<u64, String> {
         let metrics = self.raft.metrics();
-        let metrics = metrics.borrow();
+        let metrics = metrics.borrow_watched();
         let members = metrics.membership_config.membership();
 
         let mut voters = BTreeMap::new();
@@ -144,24 +150,31 @@ impl StoreContext {
 
     /// Returns when this node last heard from the leader or, if it leads, from a majority.
     pub(super) fn last_quorum_contact(&self) -> Option<Instant> {
-        if !self.is_leader() {
-            return self.links.elections.last_contact();
-        }
+        let at = if self.is_leader() && self.voters().len() == 1 {
+            Some(clock::now())
+        } else {
+            let acknowledged = self.raft.metrics().borrow_watched().last_quorum_acked;
+            acknowledged.map(|at| clock::now() - at.elapsed())
+        };
+        self.links.record_quorum_contact(at)
+    }
 
-        let mut contacts = Vec::new();
-        for voter in self.voters().into_keys() {
-            if voter == self.links.node {
-                contacts.push(Some(clock::now()));
-            } else {
-                contacts.push(self.links.last_seen(voter));
-            }
-        }
+    /// Asks the voter with the longest log to become the leader, if this node leads. Returns
+    /// whether there is such a voter.
+    pub(super) async fn transfer_leadership(&self) -> bool {
+        let metrics = self.raft.metrics().borrow_watched().clone();
+        let matched = metrics.replication.unwrap_or_default();
+        // Among equal logs, the last answer tells a running voter from one that has stopped.
+        let successor = metrics
+            .membership_config
+            .voter_ids()
+            .filter(|voter| *voter != self.links.node && matched.contains_key(voter))
+            .max_by_key(|voter| (matched[voter], self.links.last_seen(*voter)));
 
-        // A majority has answered at or after the lower median.
-        contacts.sort_unstable();
-        let median = contacts.len().saturating_sub(1) / 2;
-        let majority = contacts.get(median).copied().flatten();
-        self.links.elections.heard_from_quorum(majority)
+        match successor {
+            Some(successor) => self.raft.trigger().transfer_leader(successor).await.is_ok(),
+            None => false,
+        }
     }
 
     /// Makes this node a part of a cluster.
@@ -211,8 +224,9 @@ impl StoreContext {
 
     /// Returns the commit index once a majority has confirmed that this node leads.
     pub(super) async fn read_index_as_leader(&self) -> Option<u64> {
-        let (committed, _applied) = self.raft.get_read_log_id().await.ok()?;
-        Some(committed.map_or(0, |committed| committed.index))
+        let confirmed = self.raft.get_read_log_id(ReadPolicy::ReadIndex).await;
+        let (committed, _applied) = confirmed.ok()?;
+        Some(committed.index())
     }
 
     /// Sends a batch to the current leader until it is answered or `deadline` passes. Fails with
@@ -300,25 +314,28 @@ impl StoreContext {
             return ProposeAttempt::NotAccepted;
         };
         match tokio::time::timeout(left, reply).await {
-            Ok(Ok(reply)) => ProposeAttempt::Answered(reply),
+            Ok(Ok(Ok(reply))) => ProposeAttempt::Answered(reply),
+            Ok(Ok(Err(NotAppended))) => ProposeAttempt::NotAccepted,
             _ => ProposeAttempt::Unknown,
         }
     }
 
     /// Queues a batch for the leader's log. Returns `None` if the queue is full.
-    pub(super) fn submit(&self, batch: Bytes) -> Option<oneshot::Receiver<BatchReply>> {
+    pub(super) fn submit(&self, batch: Bytes) -> Option<oneshot::Receiver<SubmissionResult>> {
         let (done, reply) = oneshot::channel();
         self.sequencer.try_send(Submission { batch, done }).ok()?;
         Some(reply)
     }
 
+    /// Resolves when another leader than the present one is known.
     async fn leader_changed(&self) {
+        let before = self.raft.metrics().borrow_watched().current_leader;
         let mut metrics = self.raft.server_metrics();
-        let before = metrics.borrow_and_update().current_leader;
-        wait_or_pending(&mut metrics, |now| {
-            now.current_leader.is_some() && now.current_leader != before
-        })
-        .await;
+        let changed =
+            metrics.wait_until(|now| now.current_leader.is_some() && now.current_leader != before);
+        if changed.await.is_err() {
+            std::future::pending().await
+        }
     }
 
     /// Proposes an internal command without deduplication, so it may be applied twice.
@@ -405,29 +422,34 @@ async fn send(context: &StoreContext, number: u64, proposals: Vec<Proposal>) {
     }
 }
 
+/// Raft has rejected an entry: this node does not lead, or has not heard from a majority lately.
+pub(super) struct NotAppended;
+
+pub(super) type SubmissionResult = Result<BatchReply, NotAppended>;
+
 /// A batch for the leader's log.
 pub(super) struct Submission {
     batch: Bytes,
     /// Reply channel, which is dropped if the outcome is unknown.
-    done: oneshot::Sender<BatchReply>,
+    done: oneshot::Sender<SubmissionResult>,
 }
 
 /// Combines the submitted batches into log entries, and gives those to Raft. Runs on every node,
 /// but only the leader receives submissions. Returns when the channel is closed.
 pub(super) async fn run_sequencer(
-    raft: Raft<Types>,
-    shared: Arc<StoreShared>,
+    context: StoreContext,
     submissions_rx: mpsc::Receiver<Submission>,
 ) {
+    let shared = &context.shared;
     let mut batcher = Batcher::new(submissions_rx, shared.budget.entry, ENTRY_WAIT_PERCENT);
 
     while let Some(mut submissions) = batcher.next(|submission| submission.batch.len()).await {
-        wait_for_slow_followers(&shared).await;
+        wait_for_slow_followers(shared).await;
 
         // A proposer that timed out submits the batch again.
         submissions.retain(|submission| !submission.done.is_closed());
         if !submissions.is_empty() {
-            commit_entry(&raft, shared.time_ms(), submissions).await;
+            commit_entry(&context, submissions).await;
         }
     }
 }
@@ -442,38 +464,34 @@ async fn wait_for_slow_followers(shared: &StoreShared) {
 
 /// Gives batches to Raft as one entry, and answers their proposers once it is applied. After a
 /// failure, dropping their channels tells them that the outcome is unknown.
-async fn commit_entry(raft: &Raft<Types>, now_ms: u64, submissions: Vec<Submission>) {
+async fn commit_entry(context: &StoreContext, submissions: Vec<Submission>) {
     let (batches, proposers): (Vec<_>, Vec<_>) = submissions
         .into_iter()
         .map(|submission| (submission.batch, submission.done))
         .unzip();
-    let content = EntryContent(encode_entry(now_ms, &batches));
+    let content = EntryContent(encode_entry(context.shared.time_ms(), &batches));
     drop(batches);
 
-    let Ok(write_receiver) = raft.client_write_ff(content).await else {
+    let Ok(written) =
+        tokio::time::timeout(COMMIT_TIMEOUT, context.raft.client_write(content)).await
+    else {
         return;
     };
-    let written = tokio::select! {
-        biased;
-        written = write_receiver => written,
-        // openraft may never answer for an entry of a former leadership.
-        () = leadership_end(raft) => return,
-    };
-    let Ok(Ok(response)) = written else { return };
 
-    // There is one reply for each batch, in order. A proposer may have stopped waiting.
-    let EntryReplies(replies) = response.data;
-    for (proposer, reply) in proposers.into_iter().zip(replies) {
-        let _ = proposer.send(reply);
+    // A proposer may have stopped waiting.
+    match written {
+        Ok(response) => {
+            // There is one reply for each batch, in order.
+            let EntryReplies(replies) = response.data;
+            for (proposer, reply) in proposers.into_iter().zip(replies) {
+                let _ = proposer.send(Ok(reply));
+            }
+        }
+        Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => {
+            for proposer in proposers {
+                let _ = proposer.send(Err(NotAppended));
+            }
+        }
+        Err(_unknown) => {}
     }
-}
-
-/// Resolves when this node's current leadership is over, even if it leads again.
-async fn leadership_end(raft: &Raft<Types>) {
-    let mut metrics = raft.server_metrics();
-    let term = metrics.borrow().vote.leader_id.term;
-    let changed = metrics
-        .wait_for(|now| now.vote.leader_id.term != term || now.current_leader != Some(now.id));
-    // An error means that Raft has ended, and the leadership with it.
-    let _ = changed.await;
 }

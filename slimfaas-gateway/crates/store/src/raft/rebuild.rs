@@ -4,13 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use openraft::{CommittedLeaderId, EntryPayload, LogIdOptionExt};
+use openraft::{EntryPayload, LogIdOptionExt};
 use redb::Durability;
 
 use super::files::StoreFiles;
 use super::log_database::NodeIdentity;
 use super::state_database::{StateGeneration, StateTables};
-use super::types::{Entropy, LogEntry, LogId, Membership, RaftMember, Vote};
+use super::types::{Entropy, LeaderId, LogEntry, LogId, Membership, RaftMember, Vote};
 use crate::state::tables::{self, Row, StateTable, Tables};
 use crate::state::version::VERSION_MAX;
 use crate::state::{ReplicatedState, settle_requests};
@@ -44,7 +44,10 @@ pub(crate) fn bootstrap_successor(
     let term = voted_term.max(logged_term) + 1;
     let entry = LogEntry {
         log_id: LogId::new(
-            CommittedLeaderId::new(term, node),
+            LeaderId {
+                term,
+                node_id: node,
+            },
             saved_log.last.next_index(),
         ),
         payload: EntryPayload::Membership(single_voter(node, name)),
@@ -60,7 +63,7 @@ pub(crate) fn bootstrap_successor(
 fn single_voter(node: u64, name: &str) -> Membership {
     let name = name.to_owned();
     let members = BTreeMap::from([(node, RaftMember { name })]);
-    Membership::new(vec![BTreeSet::from([node])], members)
+    Membership::from(members)
 }
 
 /// Builds a state without log entries in new files.
@@ -76,7 +79,13 @@ impl StateBuilder {
     pub(crate) fn new(files: StoreFiles, term: u64, index: u64) -> tables::Result<Self> {
         let generation = files.image()?.generation()?;
         // The copy gets a later term, since no leader of the former cluster had its state.
-        let last = LogId::new(CommittedLeaderId::new(term + 1, UNSET), index);
+        let last = LogId::new(
+            LeaderId {
+                term: term + 1,
+                node_id: UNSET,
+            },
+            index,
+        );
         Ok(Self {
             files,
             generation,

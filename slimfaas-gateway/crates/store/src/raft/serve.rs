@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use openraft::Snapshot;
 use slimfaas_model::codec::{Codec, DecodeError, Reader};
 use slimfaas_platform::clock;
 use tokio::sync::Mutex;
@@ -12,8 +11,8 @@ use tokio::sync::Mutex;
 use super::conflict;
 use super::links::{CallHeader, CallRefusal, kind, refused, served};
 use super::members::Departures;
-use super::proposer::StoreContext;
-use super::types::{IncomingSnapshot, LogId, SnapshotImage, SnapshotMeta, Vote};
+use super::proposer::{NotAppended, StoreContext};
+use super::types::{IncomingSnapshot, LogId, Snapshot, SnapshotImage, SnapshotMeta, Vote};
 use super::wire;
 use super::writer::StateChange;
 use crate::state::entry::Batch;
@@ -48,7 +47,7 @@ impl StoreServer {
         }
 
         // A candidate does not hear from the leader, so it does not learn of its deliveries either.
-        if header.kind != kind::VOTE {
+        if !matches!(header.kind, kind::VOTE | kind::PRE_VOTE) {
             self.context.links.saw(header.from);
         }
 
@@ -103,7 +102,7 @@ impl StoreServer {
         if is_former_leader {
             return Ok(());
         }
-        links.elections.heard_from_leader();
+        links.record_quorum_contact(Some(clock::now()));
 
         let Some(committed) = committed else {
             return Ok(());
@@ -125,9 +124,22 @@ impl StoreServer {
     }
 
     async fn answer(&self, header: &CallHeader, body: Bytes) -> Result<Bytes, DecodeError> {
+        let raft = &self.context.raft;
         match header.kind {
             kind::APPEND => self.append(header.cluster, body).await,
-            kind::VOTE => self.vote(body).await,
+            kind::VOTE => {
+                let request = wire::read_vote_request(&mut Reader::new(body))?;
+                Ok(respond(raft.vote(request).await, wire::vote_response))
+            }
+            kind::PRE_VOTE => {
+                let request = wire::read_vote_request(&mut Reader::new(body))?;
+                Ok(respond(raft.pre_vote(request).await, wire::vote_response))
+            }
+            kind::TRANSFER_LEADER => {
+                let request = wire::read_transfer_request(&mut Reader::new(body))?;
+                let response = raft.handle_transfer_leader(request).await;
+                Ok(respond(response, wire::transfer_response))
+            }
             kind::SNAPSHOT => {
                 self.join(header.cluster).await;
                 let chunk = SnapshotChunk::decode(body)?;
@@ -154,23 +166,8 @@ impl StoreServer {
             return Ok(refused(refusal));
         }
 
-        match self.context.raft.append_entries(request).await {
-            Ok(response) => Ok(served(&wire::append_response(&response))),
-            Err(_fatal) => Ok(refused(CallRefusal::Failed)),
-        }
-    }
-
-    async fn vote(&self, body: Bytes) -> Result<Bytes, DecodeError> {
-        let request = wire::read_vote_request(&mut Reader::new(body))?;
-        let elections = &self.context.links.elections;
-
-        elections.before_vote(&request, *self.context.shared.log.durable.borrow());
-        let Ok(response) = self.context.raft.vote(request.clone()).await else {
-            return Ok(refused(CallRefusal::Failed));
-        };
-        elections.after_vote(&request, &response);
-
-        Ok(served(&wire::vote_response(&response)))
+        let response = self.context.raft.append_entries(request).await;
+        Ok(respond(response, wire::append_response))
     }
 
     async fn read_index(&self) -> Bytes {
@@ -194,7 +191,8 @@ impl StoreServer {
         };
 
         match reply.await {
-            Ok(reply) => Ok(served(&reply.to_row())),
+            Ok(Ok(reply)) => Ok(served(&reply.to_row())),
+            Ok(Err(NotAppended)) => Ok(refused(CallRefusal::NotLeader)),
             Err(_unknown) => Ok(refused(CallRefusal::Failed)),
         }
     }
@@ -231,7 +229,7 @@ impl StoreServer {
         let is_first = chunk.number == 0;
         let position = IncomingSnapshot {
             from,
-            id: chunk.meta.snapshot_id.clone(),
+            last: chunk.meta.last_log_id,
             next: chunk.number,
         };
 
@@ -260,7 +258,7 @@ impl StoreServer {
         *incoming = None;
         let snapshot = Snapshot {
             meta: chunk.meta,
-            snapshot: Box::new(SnapshotImage::Received(incoming)),
+            snapshot: SnapshotImage::Received(incoming),
         };
         match raft.install_full_snapshot(chunk.vote, snapshot).await {
             Ok(response) => Ok(response.vote),
@@ -289,6 +287,14 @@ impl SnapshotChunk {
             is_last: reader.flag()?,
             rows: rows_of(reader.bytes()?)?,
         })
+    }
+}
+
+/// Encodes Raft's response. An error means that Raft has stopped.
+fn respond<T, E>(response: Result<T, E>, encode: fn(&T) -> Bytes) -> Bytes {
+    match response {
+        Ok(response) => served(&encode(&response)),
+        Err(_fatal) => refused(CallRefusal::Failed),
     }
 }
 

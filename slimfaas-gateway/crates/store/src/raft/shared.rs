@@ -89,7 +89,7 @@ pub(crate) struct StoreShared {
 /// The saved vote, and the positions that the writer has reached in the log.
 #[derive(Default)]
 pub(super) struct LogProgress {
-    /// The last log entry that the writer has purged.
+    /// The last log entry that the durable state does not need.
     pub(super) purged: watch::Sender<Option<LogId>>,
     /// The last log entry that was synced to this node's disk.
     pub(super) durable: watch::Sender<Option<LogId>>,
@@ -208,8 +208,8 @@ impl AppliedState {
 #[derive(Default)]
 pub(super) struct DiskActivity {
     writing_since: Mutex<Option<Instant>>,
-    /// End and duration of the last sync of the log.
-    last_sync: Mutex<Option<(Instant, Duration)>>,
+    /// Duration of the last sync of the log.
+    last_sync: Mutex<Duration>,
 }
 
 impl DiskActivity {
@@ -220,9 +220,8 @@ impl DiskActivity {
     /// Records that the log was synced and the writer goes on. Returns how long that took.
     pub(super) fn synced(&self) -> Duration {
         let took = self.writing_for();
-        let now = clock::now();
-        *self.writing_since.lock() = Some(now);
-        *self.last_sync.lock() = Some((now, took));
+        *self.writing_since.lock() = Some(clock::now());
+        *self.last_sync.lock() = took;
         took
     }
 
@@ -239,19 +238,7 @@ impl DiskActivity {
 
     /// Returns the expected duration of a sync.
     pub(super) fn sync_time(&self) -> Duration {
-        self.last_sync
-            .lock()
-            .map_or(Duration::ZERO, |(_, took)| took.min(SYNC_TIME_MAX))
-    }
-
-    /// Returns the last time at which Raft may have been waiting for the disk.
-    pub(super) fn busy_until(&self) -> Option<Instant> {
-        let is_writing = self.writing_since.lock().is_some();
-        if is_writing {
-            Some(clock::now())
-        } else {
-            self.last_sync.lock().map(|(end, _)| end)
-        }
+        SYNC_TIME_MAX.min(*self.last_sync.lock())
     }
 }
 

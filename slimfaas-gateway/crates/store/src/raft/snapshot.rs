@@ -9,7 +9,7 @@ use std::sync::Arc;
 use super::files::StoreFiles;
 use super::spool::SpoolWriter;
 use super::state_database::StateImage;
-use super::types::{LogId, SnapshotMeta, SpooledSnapshot, StoredMembership, StoredState};
+use super::types::{SnapshotMeta, SpooledSnapshot, StoredState};
 use crate::state::snapshot::{SnapshotPosition, chunk_at};
 use crate::state::tables::Result;
 use crate::volume::Volume;
@@ -41,17 +41,11 @@ impl StoredState for SnapshotSource {
         let chunks = self.copy_rows(&image)?.finish()?;
         let progress = image.progress()?;
         Ok(SpooledSnapshot {
-            meta: meta(progress.applied, progress.membership),
+            meta: SnapshotMeta {
+                last_log_id: progress.applied,
+                last_membership: progress.membership,
+            },
             chunks,
         })
-    }
-}
-
-pub(super) fn meta(last_log_id: Option<LogId>, last_membership: StoredMembership) -> SnapshotMeta {
-    let snapshot_id = last_log_id.map_or("empty".to_owned(), |last| last.to_string());
-    SnapshotMeta {
-        last_log_id,
-        last_membership,
-        snapshot_id,
     }
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
+use openraft::async_runtime::WatchReceiver as _;
 use slimfaas_model::codec::{Codec, Reader};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
@@ -701,7 +702,7 @@ impl Store {
         };
         let context = &node.context;
         let metrics = context.raft.metrics();
-        let metrics = metrics.borrow();
+        let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
         let last = metrics.last_log_index.unwrap_or(0);
 
@@ -757,7 +758,10 @@ impl Store {
             .context
             .raft
             .metrics();
-        metrics.borrow().purged.map_or(0, |purged| purged.index + 1)
+        metrics
+            .borrow_watched()
+            .purged
+            .map_or(0, |purged| purged.index + 1)
     }
 
     /// Stops Raft without notice to the peers.

@@ -12,9 +12,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
-use openraft::testing::{StoreBuilder, Suite};
-use openraft::{CommittedLeaderId, EntryPayload, RaftLogReader};
+use openraft::storage::{IOFlushed, RaftLogStorage};
+use openraft::testing::log::{StoreBuilder, Suite};
+use openraft::type_config::TypeConfigExt as _;
+use openraft::{EntryPayload, StorageError};
 use slimfaas_model::codec::{Codec, Writer};
 use slimfaas_model::net::peer::{DesiredNodes, NOWHERE, Peer, RecordedStore, StoreRecord};
 use tokio::sync::{mpsc, watch};
@@ -26,11 +27,11 @@ use super::machine::StateMachine;
 use super::node::OpenedFiles;
 use super::shared::StoreShared;
 use super::types::{
-    EntryContent, EntryReplies, LogEntry, LogId, Membership, RaftMember, SnapshotMeta,
-    StorageError, StoredMembership, Types, Vote,
+    EntryContent, EntryReplies, LeaderId, LogEntry, LogId, Membership, RaftMember, SnapshotMeta,
+    StoredMembership, Types, Vote,
 };
-use super::writer::{Job, LogChange, StateChange};
-use super::{snapshot, wire};
+use super::wire;
+use super::writer::{Job, LogChange};
 use crate::budget::StoreBudget;
 use crate::state::entry::{Batch, encode_entry};
 use crate::state::queue::command::Command;
@@ -39,18 +40,18 @@ use crate::state::queue::request::PeerRun;
 use crate::state::snapshot::{SnapshotPosition, chunk_at};
 use crate::state::tables::{StateTable, TableReader, Tables};
 use crate::state::version::VERSION_MAX;
-use crate::test_util::cluster::{StoreCluster, WAIT, budget, enqueue};
+use crate::test_util::cluster::{StoreCluster, WAIT, enqueue};
 use crate::test_util::disk::SimulatedDisk;
 use crate::test_util::tables::MemoryTables;
 use crate::tests::{SingleNode, padding};
-use crate::{DiskWriter, Effect, Effects, Storage, StorageBackend, StoreOptions};
+use crate::{DiskWriter, Effects, Storage, StorageBackend, StoreOptions};
 
 /// New files on a simulated disk with their writer, but without Raft.
 struct TestFiles {
     disk: SimulatedDisk,
     opened: OpenedFiles,
     shared: Arc<StoreShared>,
-    effects: Effects,
+    _effects: Effects,
 }
 
 impl TestFiles {
@@ -63,20 +64,16 @@ impl TestFiles {
             disk,
             opened: OpenedFiles::load(files, None, &shared).unwrap(),
             shared,
-            effects,
+            _effects: effects,
         }
     }
 
     fn append(&self, entries: Vec<LogEntry>) {
         let append = LogChange::Append {
             entries,
-            flushed: None,
+            flushed: IOFlushed::noop(),
         };
         self.opened.disk.submit(Job::Log(append)).unwrap();
-    }
-
-    async fn change(&self, change: StateChange) {
-        self.opened.disk.change(change).await.unwrap();
     }
 
     async fn apply(&self, entry: LogEntry) -> EntryReplies {
@@ -88,11 +85,17 @@ impl TestFiles {
             .remove(0)
     }
 
-    /// Appends and applies one command.
+    /// Appends and applies one command, and then purges the log as openraft would.
     async fn write(&self, index: u64, command: Command) {
         let entry = entry(index, *self.shared.process.id.borrow(), vec![command]);
         self.append(vec![entry.clone()]);
         self.apply(entry).await;
+
+        let unneeded = *self.shared.log.purged.borrow();
+        if let Some(upto) = unneeded {
+            let (mut log, _machine) = self.opened.storage(&self.shared);
+            log.purge(upto).await.unwrap();
+        }
     }
 
     fn has_entry(&self, index: u64) -> bool {
@@ -104,7 +107,7 @@ impl TestFiles {
 struct Fresh(DiskWriter);
 
 impl StoreBuilder<Types, RaftLog, StateMachine, ()> for Fresh {
-    async fn build(&self) -> Result<((), RaftLog, StateMachine), StorageError> {
+    async fn build(&self) -> Result<((), RaftLog, StateMachine), StorageError<Types>> {
         let files = TestFiles::new(self.0.clone(), StoreBudget::largest());
         let (log, machine) = files.opened.storage(&files.shared);
         Ok(((), log, machine))
@@ -113,16 +116,22 @@ impl StoreBuilder<Types, RaftLog, StateMachine, ()> for Fresh {
 
 #[test]
 fn openrafts_suite_passes_with_a_thread() {
-    Suite::test_all(Fresh(DiskWriter::Thread)).unwrap();
+    Types::run(Suite::test_all(Fresh(DiskWriter::Thread))).unwrap();
 }
 
 #[test]
 fn openrafts_suite_passes_inline() {
-    Suite::test_all(Fresh(DiskWriter::Inline)).unwrap();
+    Types::run(Suite::test_all(Fresh(DiskWriter::Inline))).unwrap();
 }
 
 fn entry(index: u64, from: PeerRun, commands: Vec<Command>) -> LogEntry {
-    let log_id = LogId::new(CommittedLeaderId::new(1, from.node), index);
+    let log_id = LogId::new(
+        LeaderId {
+            term: 1,
+            node_id: from.node,
+        },
+        index,
+    );
     let batch = Batch {
         from,
         number: 0,
@@ -132,40 +141,6 @@ fn entry(index: u64, from: PeerRun, commands: Vec<Command>) -> LogEntry {
         log_id,
         payload: EntryPayload::Normal(EntryContent(encode_entry(1000, &[batch.encode()]))),
     }
-}
-
-/// openraft requests the installation of a snapshot and the purge of the log at the same time,
-/// while entries are still being applied to the former state.
-#[tokio::test]
-async fn keeps_the_log_until_the_snapshot_is_installed() {
-    cov_mark::check!(log_goes_with_the_installed_state);
-    let mut files = TestFiles::new(DiskWriter::Inline, StoreBudget::largest());
-    let me = *files.shared.process.id.borrow();
-    let (mut log, _machine) = files.opened.storage(&files.shared);
-    let first = entry(0, me, vec![Command::PeerUp(me), enqueue(1, "f")]);
-    let second = entry(1, me, vec![budget("f", 1)]);
-    files.append(vec![first.clone(), second.clone()]);
-    files.apply(first).await;
-
-    let receive = StateChange::Receive {
-        rows: Vec::new(),
-        is_first: true,
-    };
-    files.change(receive).await;
-    let upto = LogId::new(CommittedLeaderId::new(1, me.node), 3);
-    let mut purge = Box::pin(log.purge(upto));
-    assert!(futures::poll!(&mut purge).is_pending());
-
-    files.apply(second).await;
-    let Some(Effect::Deliver(delivery)) = files.effects.recv().await else {
-        panic!("no delivery")
-    };
-    assert_eq!(delivery.request, 1_u64.to_be_bytes().repeat(128));
-
-    let meta = Box::new(snapshot::meta(Some(upto), StoredMembership::default()));
-    files.change(StateChange::Install(meta)).await;
-    purge.await.unwrap();
-    assert_eq!(*files.shared.health.failure.borrow(), None);
 }
 
 #[tokio::test]
@@ -297,13 +272,18 @@ fn first_chunk(to: u64, index: u64, is_last: bool) -> Bytes {
     tables.put(StateTable::Documents, &key, b"value").unwrap();
     let (rows, _) = chunk_at(&tables, &SnapshotPosition::start()).unwrap();
 
-    let last_log_id = Some(LogId::new(CommittedLeaderId::new(1, LEADER), index));
+    let last_log_id = Some(LogId::new(
+        LeaderId {
+            term: 1,
+            node_id: LEADER,
+        },
+        index,
+    ));
     let nodes = BTreeMap::from([(LEADER, RaftMember::default())]);
-    let members = Membership::new(vec![[LEADER].into()], nodes);
+    let members = Membership::from(nodes);
     let meta = SnapshotMeta {
         last_log_id,
         last_membership: StoredMembership::new(last_log_id, members),
-        snapshot_id: index.to_string(),
     };
     let header = CallHeader {
         kind: kind::SNAPSHOT,
@@ -359,40 +339,22 @@ async fn a_snapshot_reads_the_requests_of_an_entry_once() {
     assert_eq!(image.entry(1).unwrap(), content);
 }
 
-fn indices(entries: Vec<LogEntry>) -> Vec<u64> {
-    entries.iter().map(|entry| entry.log_id.index).collect()
-}
-
-/// A former leader may purge entries before its last call to a follower, which assumes that they
-/// begin where it asked.
 #[tokio::test]
-async fn sends_a_follower_nothing_if_the_first_entry_was_purged() {
-    let ((), mut log, _machine) = Fresh(DiskWriter::Thread).build().await.unwrap();
-    let from = PeerRun {
-        node: 7,
-        incarnation: 1,
+async fn entries_stay_readable_until_openraft_purges_them() {
+    let budget = StoreBudget {
+        log: 4 << 10,
+        ..StoreBudget::largest()
     };
-    log.blocking_append((1..=8).map(|index| entry(index, from, Vec::new())))
-        .await
-        .unwrap();
-    log.purge(entry(5, from, Vec::new()).log_id).await.unwrap();
-
-    for (from, below, expected) in [
-        (6, 9, &[6, 7, 8][..]),
-        (8, 9, &[8]),
-        (5, 9, &[]),
-        (2, 9, &[]),
-        (2, 5, &[]),
-    ] {
-        let read = log.limited_get_log_entries(from, below).await.unwrap();
-        assert_eq!(indices(read), expected, "{from}..{below}");
+    let files = TestFiles::new(DiskWriter::Inline, budget);
+    let me = *files.shared.process.id.borrow();
+    for index in 0..5 {
+        let entry = entry(index, me, vec![padding(4 << 10)]);
+        files.append(vec![entry.clone()]);
+        files.apply(entry).await;
     }
 
-    assert_eq!(
-        indices(log.try_get_log_entries(2..9).await.unwrap()),
-        [6, 7, 8],
-        "what is there of it"
-    );
+    assert!(files.shared.log.purged.borrow().is_some());
+    assert!(files.has_entry(0));
 }
 
 /// Pauses the first function in the files of a stopped node. The digest stays as it is, so that it

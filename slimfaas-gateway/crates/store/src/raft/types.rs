@@ -5,6 +5,9 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use openraft::type_config::alias;
+use openraft_rt::deterministic_rng::DeterministicRng;
+use openraft_rt_tokio::TokioRuntime;
 use rand::rngs::{OsRng, StdRng};
 use rand::{RngCore, SeedableRng};
 use tokio::sync::OwnedMutexGuard;
@@ -19,24 +22,32 @@ openraft::declare_raft_types!(
         R = EntryReplies,
         NodeId = u64,
         Node = RaftMember,
-        Entry = openraft::Entry<Types>,
-        SnapshotData = SnapshotImage,
-        AsyncRuntime = super::runtime::RaftRuntime,
+        AsyncRuntime = RaftRuntime,
 );
 
-pub(super) type LogId = openraft::LogId<u64>;
-pub(super) type Vote = openraft::Vote<u64>;
-pub(super) type LogEntry = openraft::Entry<Types>;
+/// tokio, with election timeouts that a simulation can seed.
+pub(super) type RaftRuntime = DeterministicRng<TokioRuntime>;
+
+pub(super) type LeaderId = alias::LeaderIdOf<Types>;
+pub(super) type LogId = alias::LogIdOf<Types>;
+pub(super) type Vote = alias::VoteOf<Types>;
+pub(super) type LogEntry = alias::EntryOf<Types>;
 pub(super) type Membership = openraft::Membership<u64, RaftMember>;
-pub(super) type StoredMembership = openraft::StoredMembership<u64, RaftMember>;
-pub(super) type SnapshotMeta = openraft::SnapshotMeta<u64, RaftMember>;
-pub(super) type StorageError = openraft::StorageError<u64>;
+pub(super) type StoredMembership = alias::StoredMembershipOf<Types>;
+pub(super) type Snapshot = alias::SnapshotOf<Types, SnapshotImage>;
+pub(super) type SnapshotMeta = alias::SnapshotMetaOf<Types>;
 
 /// An entry's content as `state::entry` encodes it.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct EntryContent(pub(crate) Bytes);
 
 impl fmt::Debug for EntryContent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+impl fmt::Display for EntryContent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} bytes", self.0.len())
     }
@@ -82,11 +93,11 @@ pub(crate) struct SpooledSnapshot {
     pub(super) chunks: Spool,
 }
 
-/// Sender, id and next chunk number of the snapshot that is arriving.
+/// Sender, last entry and next chunk number of the snapshot that is arriving.
 #[derive(PartialEq, Eq)]
 pub(crate) struct IncomingSnapshot {
     pub(super) from: u64,
-    pub(super) id: String,
+    pub(super) last: Option<LogId>,
     pub(super) next: u64,
 }
 

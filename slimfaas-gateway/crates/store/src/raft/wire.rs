@@ -3,13 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
-use openraft::{CommittedLeaderId, EntryPayload, LogIdOptionExt};
+use openraft::EntryPayload;
+use openraft::raft::{
+    AppendEntriesRequest, AppendError, AppendResult, ConflictHint, TransferLeaderError,
+    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+};
 use slimfaas_model::codec::{DecodeError, Reader, Result, Writer};
 
 use super::types::{
-    EntryContent, LogEntry, LogId, Membership, RaftMember, SnapshotMeta, StoredMembership, Types,
-    Vote,
+    EntryContent, LeaderId, LogEntry, LogId, Membership, RaftMember, SnapshotMeta,
+    StoredMembership, Types, Vote,
 };
 
 pub(super) fn write_log_id(writer: &mut Writer, id: &LogId) {
@@ -19,7 +22,10 @@ pub(super) fn write_log_id(writer: &mut Writer, id: &LogId) {
 }
 
 pub(super) fn read_log_id(reader: &mut Reader) -> Result<LogId> {
-    let leader = CommittedLeaderId::new(reader.number()?, reader.fixed()?);
+    let leader = LeaderId {
+        term: reader.number()?,
+        node_id: reader.fixed()?,
+    };
     Ok(LogId::new(leader, reader.number()?))
 }
 
@@ -53,7 +59,8 @@ fn read_membership(reader: &mut Reader) -> Result<Membership> {
         let name = reader.text()?;
         Ok((id, RaftMember { name }))
     })?;
-    Ok(Membership::new(configs, BTreeMap::from_iter(nodes)))
+    Membership::new(configs, BTreeMap::from_iter(nodes))
+        .map_err(|_missing| DecodeError("has a voter that is not a member"))
 }
 
 pub(super) fn write_stored_membership(writer: &mut Writer, stored: &StoredMembership) {
@@ -119,72 +126,64 @@ pub(super) fn append_request(rpc: &AppendEntriesRequest<Types>) -> Bytes {
     })
 }
 
-/// Rejects entries with a gap, and entries of a later leader than the sender: openraft would store
-/// both.
 pub(super) fn read_append_request(reader: &mut Reader) -> Result<AppendEntriesRequest<Types>> {
-    let request = AppendEntriesRequest::<Types> {
+    Ok(AppendEntriesRequest {
         vote: read_vote(reader)?,
         prev_log_id: reader.option(read_log_id)?,
         leader_commit: reader.option(read_log_id)?,
         entries: reader.list(read_entry)?,
-    };
-
-    let sender = request.vote.leader_id;
-    let mut next = request.prev_log_id.next_index();
-    for LogId { leader_id, index } in request.entries.iter().map(|entry| entry.log_id) {
-        if index != next {
-            return Err(DecodeError("has log entries with a gap between them"));
-        }
-        if (leader_id.term, leader_id.node_id) > (sender.term, sender.node_id) {
-            return Err(DecodeError(
-                "has log entries of a later leader than its sender",
-            ));
-        }
-        next = next.saturating_add(1);
-    }
-    Ok(request)
+    })
 }
 
-pub(super) fn append_response(response: &AppendEntriesResponse<u64>) -> Bytes {
+pub(super) fn append_response(response: &AppendResult<Types>) -> Bytes {
     encoded(32, |writer| match response {
-        AppendEntriesResponse::Success => writer.byte(0),
-        AppendEntriesResponse::PartialSuccess(matching) => {
-            writer.byte(1);
+        Ok(matching) => {
+            writer.byte(0);
             writer.option(matching.as_ref(), write_log_id);
         }
-        AppendEntriesResponse::Conflict => writer.byte(2),
-        AppendEntriesResponse::HigherVote(vote) => {
-            writer.byte(3);
+        Err(AppendError::Conflict { log_id, hint }) => {
+            writer.byte(1);
+            write_log_id(writer, log_id);
+            writer.option(hint.as_ref(), |writer, hint| {
+                writer.list(hint.log_ids.iter(), write_log_id);
+            });
+        }
+        Err(AppendError::HigherVote(vote)) => {
+            writer.byte(2);
             write_vote(writer, vote);
         }
     })
 }
 
-pub(super) fn read_append_response(reader: &mut Reader) -> Result<AppendEntriesResponse<u64>> {
+pub(super) fn read_append_response(reader: &mut Reader) -> Result<AppendResult<Types>> {
     Ok(match reader.byte()? {
-        0 => AppendEntriesResponse::Success,
-        1 => AppendEntriesResponse::PartialSuccess(reader.option(read_log_id)?),
-        2 => AppendEntriesResponse::Conflict,
-        3 => AppendEntriesResponse::HigherVote(read_vote(reader)?),
+        0 => Ok(reader.option(read_log_id)?),
+        1 => Err(AppendError::Conflict {
+            log_id: read_log_id(reader)?,
+            hint: reader.option(|reader| reader.list(read_log_id).map(ConflictHint::new))?,
+        }),
+        2 => Err(AppendError::HigherVote(read_vote(reader)?)),
         _ => return Err(DecodeError("has an unknown kind of answer")),
     })
 }
 
-pub(super) fn vote_request(rpc: &VoteRequest<u64>) -> Bytes {
+pub(super) fn vote_request(rpc: &VoteRequest<Types>) -> Bytes {
     encoded(48, |writer| {
         write_vote(writer, &rpc.vote);
         writer.option(rpc.last_log_id.as_ref(), write_log_id);
+        writer.option(rpc.leadership_transfer_from.as_ref(), write_vote);
     })
 }
 
-pub(super) fn read_vote_request(reader: &mut Reader) -> Result<VoteRequest<u64>> {
-    Ok(VoteRequest::new(
-        read_vote(reader)?,
-        reader.option(read_log_id)?,
-    ))
+pub(super) fn read_vote_request(reader: &mut Reader) -> Result<VoteRequest<Types>> {
+    Ok(VoteRequest {
+        vote: read_vote(reader)?,
+        last_log_id: reader.option(read_log_id)?,
+        leadership_transfer_from: reader.option(read_vote)?,
+    })
 }
 
-pub(super) fn vote_response(response: &VoteResponse<u64>) -> Bytes {
+pub(super) fn vote_response(response: &VoteResponse<Types>) -> Bytes {
     encoded(48, |writer| {
         write_vote(writer, &response.vote);
         writer.flag(response.vote_granted);
@@ -192,7 +191,7 @@ pub(super) fn vote_response(response: &VoteResponse<u64>) -> Bytes {
     })
 }
 
-pub(super) fn read_vote_response(reader: &mut Reader) -> Result<VoteResponse<u64>> {
+pub(super) fn read_vote_response(reader: &mut Reader) -> Result<VoteResponse<Types>> {
     Ok(VoteResponse {
         vote: read_vote(reader)?,
         vote_granted: reader.flag()?,
@@ -200,75 +199,60 @@ pub(super) fn read_vote_response(reader: &mut Reader) -> Result<VoteResponse<u64
     })
 }
 
+pub(super) fn transfer_request(rpc: &TransferLeaderRequest<Types>) -> Bytes {
+    encoded(64, |writer| {
+        write_vote(writer, rpc.from_leader());
+        writer.fixed(*rpc.to_node_id());
+        writer.option(rpc.last_log_id(), write_log_id);
+    })
+}
+
+pub(super) fn read_transfer_request(reader: &mut Reader) -> Result<TransferLeaderRequest<Types>> {
+    let from = read_vote(reader)?;
+    let to = reader.fixed()?;
+    let last_log_id = reader.option(read_log_id)?;
+    Ok(TransferLeaderRequest::new(from, to, last_log_id))
+}
+
+pub(super) fn transfer_response(response: &TransferLeaderResponse<Types>) -> Bytes {
+    encoded(64, |writer| match response {
+        Ok(()) => writer.byte(0),
+        Err(TransferLeaderError::VoteChanged { expected, actual }) => {
+            writer.byte(1);
+            write_vote(writer, expected);
+            write_vote(writer, actual);
+        }
+        Err(TransferLeaderError::LogNotFlushed { expected, actual }) => {
+            writer.byte(2);
+            writer.option(expected.as_ref(), write_log_id);
+            writer.option(actual.as_ref(), write_log_id);
+        }
+    })
+}
+
+pub(super) fn read_transfer_response(reader: &mut Reader) -> Result<TransferLeaderResponse<Types>> {
+    Ok(match reader.byte()? {
+        0 => Ok(()),
+        1 => Err(TransferLeaderError::VoteChanged {
+            expected: read_vote(reader)?,
+            actual: read_vote(reader)?,
+        }),
+        2 => Err(TransferLeaderError::LogNotFlushed {
+            expected: reader.option(read_log_id)?,
+            actual: reader.option(read_log_id)?,
+        }),
+        _ => return Err(DecodeError("has an unknown kind of answer")),
+    })
+}
+
 pub(super) fn write_snapshot_meta(writer: &mut Writer, meta: &SnapshotMeta) {
     writer.option(meta.last_log_id.as_ref(), write_log_id);
     write_stored_membership(writer, &meta.last_membership);
-    writer.text(&meta.snapshot_id);
 }
 
 pub(super) fn read_snapshot_meta(reader: &mut Reader) -> Result<SnapshotMeta> {
     Ok(SnapshotMeta {
         last_log_id: reader.option(read_log_id)?,
         last_membership: read_stored_membership(reader)?,
-        snapshot_id: reader.text()?,
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn id(index: u64) -> LogId {
-        LogId::new(CommittedLeaderId::new(3, 7), index)
-    }
-
-    /// Returns whether a request with entries of node 7 in term 3 is accepted from this sender.
-    fn is_accepted(sender: Vote, previous: Option<u64>, indices: &[u64]) -> bool {
-        let entries = indices.iter().map(|index| LogEntry {
-            log_id: id(*index),
-            payload: EntryPayload::Blank,
-        });
-        let request = AppendEntriesRequest::<Types> {
-            vote: sender,
-            prev_log_id: previous.map(id),
-            leader_commit: Some(id(2)),
-            entries: entries.collect(),
-        };
-
-        let Ok(decoded) = read_append_request(&mut Reader::new(append_request(&request))) else {
-            return false;
-        };
-        assert_eq!(format!("{decoded:?}"), format!("{request:?}"));
-        true
-    }
-
-    #[test]
-    fn rejects_entries_with_a_gap_and_of_later_leaders() {
-        for (previous, indices, is_taken) in [
-            (None, &[][..], true),
-            (None, &[0, 1], true),
-            (None, &[1], false),
-            (Some(4), &[], true),
-            (Some(4), &[5, 6, 7], true),
-            (Some(4), &[6, 7], false),
-            (Some(4), &[5, 7], false),
-            (Some(4), &[4, 5], false),
-            (Some(4), &[5, 5], false),
-        ] {
-            assert_eq!(
-                is_accepted(Vote::new_committed(3, 7), previous, indices),
-                is_taken,
-                "{indices:?} after {previous:?}"
-            );
-        }
-
-        for (term, node, is_taken) in [(3, 8, true), (4, 1, true), (3, 6, false), (2, 9, false)] {
-            let sender = Vote::new_committed(term, node);
-            assert_eq!(
-                is_accepted(sender, Some(4), &[5, 6]),
-                is_taken,
-                "{sender:?}"
-            );
-        }
-    }
 }

@@ -6,9 +6,8 @@
 //! some bytes of log, when the node is idle, and for a snapshot. Entries are deleted only after a
 //! checkpoint that does not need them.
 //!
-//! An entry is applied only once this node has it durably. So the state is never ahead of the log,
-//! and no reply or effect leaves a leader that has counted itself among the majority while it was
-//! still writing (`log.rs`).
+//! An entry is applied only once this node has it durably, although the followers alone may have
+//! committed it. So the state, which refers to the requests in entries, is never ahead of the log.
 
 mod apply;
 
@@ -16,7 +15,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::storage::LogFlushed;
+use openraft::storage::IOFlushed;
 use openraft::{EntryPayload, LogIdOptionExt};
 use parking_lot::Mutex;
 use redb::{Durability, WriteTransaction};
@@ -72,7 +71,7 @@ pub(super) enum Job {
 pub(super) enum LogChange {
     Append {
         entries: Vec<LogEntry>,
-        flushed: Option<LogFlushed<Types>>,
+        flushed: IOFlushed<Types>,
     },
     /// Removes the entries after this one.
     Truncate(Option<LogId>, oneshot::Sender<()>),
@@ -90,8 +89,6 @@ pub(super) enum StateChange {
     },
     /// Replaces the state by the received snapshot.
     Install(Box<SnapshotMeta>),
-    /// Completes when no snapshot is waiting to be installed, or the state includes this entry.
-    AwaitInstall(LogId),
     /// Returns as much space as possible to the file system.
     Reclaim,
 }
@@ -106,7 +103,6 @@ pub(super) struct StoreWriter {
     current: StateGeneration,
     /// A snapshot that has arrived partly, or is not installed yet.
     incoming: Option<StateGeneration>,
-    awaiting_install: Vec<oneshot::Sender<()>>,
     /// Uncommitted changes of the state.
     open_transaction: Option<WriteTransaction>,
     /// Start of the most recent transaction of the state.
@@ -141,7 +137,6 @@ impl StoreWriter {
             state,
             current,
             incoming: None,
-            awaiting_install: Vec::new(),
             open_transaction: None,
             transaction_start: clock::now(),
             changed_at: clock::now(),
@@ -262,7 +257,8 @@ impl StoreWriter {
                 }
                 Job::State(change, done) => {
                     self.flush_log(&mut log_changes)?;
-                    self.write_state(change, done)?;
+                    self.write_state(change)?;
+                    let _ = done.send(());
                 }
                 Job::Close => self.checkpoint()?,
             }
@@ -330,29 +326,18 @@ impl StoreWriter {
         Ok(last)
     }
 
-    fn write_state(&mut self, change: StateChange, done: oneshot::Sender<()>) -> Result<()> {
+    fn write_state(&mut self, change: StateChange) -> Result<()> {
         match change {
-            StateChange::MakeReadable => self.commit()?,
+            StateChange::MakeReadable => self.commit(),
             StateChange::Receive { rows, is_first } => {
                 if is_first {
                     self.change(Self::discard_incoming)?;
                 }
-                self.change(|writer, state| writer.receive(state, rows))?;
+                self.change(|writer, state| writer.receive(state, rows))
             }
-            StateChange::Install(meta) => self.install(*meta)?,
-            StateChange::AwaitInstall(last) => {
-                let lacks_entry = self.current.progress.applied < Some(last);
-                if lacks_entry && self.incoming.is_some() {
-                    cov_mark::hit!(log_goes_with_the_installed_state);
-                    self.awaiting_install.push(done);
-                    return Ok(());
-                }
-            }
-            StateChange::Reclaim => self.reclaim()?,
+            StateChange::Install(meta) => self.install(*meta),
+            StateChange::Reclaim => self.reclaim(),
         }
-
-        let _ = done.send(());
-        Ok(())
     }
 
     /// Changes the state in its open transaction.
@@ -384,16 +369,14 @@ impl StoreWriter {
         self.finish(transaction)
     }
 
-    /// Syncs the state, and releases the entries that it no longer needs.
+    /// Syncs the state, and publishes which entries it no longer needs.
     fn checkpoint(&mut self) -> Result<()> {
         let transaction = self.transaction()?;
         self.finish(transaction)?;
 
         self.unsynced_bytes = 0;
 
-        let purged = self.current.progress.purged;
-        send_if_changed(&self.shared.log.purged, purged);
-        self.files.log.release(purged.next_index());
+        send_if_changed(&self.shared.log.purged, self.current.progress.purged);
         Ok(())
     }
 
@@ -413,8 +396,8 @@ impl StoreWriter {
         retention.surplus(applied.index, clock::now())
     }
 
-    /// Copies the queued requests of applied entries to the state, so that the next checkpoint
-    /// releases the entries.
+    /// Copies the queued requests of applied entries to the state, so that openraft can purge
+    /// the entries after the next checkpoint.
     fn purge(&mut self, upto: u64) -> Result<()> {
         while self.current.progress.purged.next_index() <= upto {
             let index = self.current.progress.purged.next_index();
@@ -477,14 +460,17 @@ impl StoreWriter {
             self.purge(last_index_to_purge)?;
         }
 
-        // The checkpoint releases the purged entries, and the next commit of the log deletes them.
+        // openraft purges the entries after the checkpoint, and the next commit of the log deletes
+        // them.
         self.checkpoint()?;
+        let is_purged = self.files.log.released() == self.current.progress.purged.next_index();
         self.files.log.begin()?.commit()?;
 
-        // A reader can prevent a compaction. Then the peak stays, and the next call tries again.
+        // The purge may be pending, and a reader can prevent a compaction. Then the peak stays, and
+        // the next call tries again.
         if self.log_needs_compaction {
             let is_log_compacted = self.files.log.database.compact()?;
-            self.log_needs_compaction = !is_log_compacted;
+            self.log_needs_compaction = !(is_log_compacted && is_purged);
         }
         let is_state_compacted = self.files.state.compact()?;
         if is_state_compacted && !self.log_needs_compaction {
@@ -506,11 +492,7 @@ impl LogChange {
     /// Reports that the change is durable, if the caller still waits for that.
     fn acknowledge(self) {
         match self {
-            Self::Append { flushed, .. } => {
-                if let Some(flushed) = flushed {
-                    flushed.log_io_completed(Ok(()));
-                }
-            }
+            Self::Append { flushed, .. } => flushed.io_completed(Ok(())),
             Self::Truncate(_, done) | Self::SaveVote(_, done) | Self::SaveIdentity(_, done) => {
                 let _ = done.send(());
             }
@@ -548,6 +530,12 @@ pub(super) enum WriterHandle {
 #[derive(Debug, thiserror::Error)]
 #[error("the store was closed")]
 pub(super) struct WriterStopped;
+
+impl From<WriterStopped> for std::io::Error {
+    fn from(error: WriterStopped) -> Self {
+        Self::other(error)
+    }
+}
 
 impl WriterHandle {
     /// Starts the writer. It ends with [`Job::Close`], after an error, or when the handle is

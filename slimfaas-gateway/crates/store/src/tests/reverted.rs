@@ -6,7 +6,6 @@ use tempfile::TempDir;
 use super::{purge_log, until_equal};
 use crate::StoreError;
 use crate::status::ProblemKind;
-use crate::test_util::bodies::until;
 use crate::test_util::cluster::{StoreCluster, WAIT, enqueue, id, until_problem};
 
 const REQUESTS: u64 = 5;
@@ -86,11 +85,17 @@ async fn reverted_majority() -> StoreCluster {
     cluster.kill("c").await;
 
     start_from(&mut cluster, "b", b).await;
-    until("b campaigns in a new term", || {
-        cluster.store("b").role().borrow().term > term
-    })
-    .await;
     start_from(&mut cluster, "c", c).await;
+
+    // Each restart of the leader raises the term, until it exceeds every term that `a` knows.
+    loop {
+        let leader = cluster.leader().await;
+        if cluster.store(&leader).role().borrow().term > term {
+            break;
+        }
+        cluster.kill(&leader).await;
+        cluster.start(&leader).await;
+    }
 
     cluster.store("b").catch_up(WAIT).await.unwrap();
     assert_eq!(cluster.store("b").totals().0, 0);

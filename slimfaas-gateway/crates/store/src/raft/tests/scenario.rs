@@ -3,7 +3,7 @@
 //! recorded.
 
 use bytes::Bytes;
-use openraft::{CommittedLeaderId, EntryPayload};
+use openraft::EntryPayload;
 use slimfaas_model::function::{FunctionId, StoredPart};
 use slimfaas_model::id::{RequestId, RunId, ScheduleId};
 use slimfaas_model::net::client::ClientId;
@@ -12,7 +12,7 @@ use slimfaas_model::queue::request::BodyFile;
 use slimfaas_model::spec::WhenFull;
 
 use crate::raft::conflict::EPOCHS_KEPT;
-use crate::raft::types::{EntryContent, LogEntry, LogId, Membership, Types};
+use crate::raft::types::{EntryContent, LeaderId, LogEntry, LogId, Membership};
 use crate::state::documents::command::{DocumentCommand, DocumentPart};
 use crate::state::entry::{Batch, encode_entry};
 use crate::state::jobs::command::{JobCommand, JobShare, NewRun, NewSchedule, RunEnd};
@@ -54,9 +54,9 @@ pub(super) fn entries() -> Vec<LogEntry> {
         now_ms: 10 * DAY_MS,
         last_id: 0,
     };
-    log.push(EntryPayload::Membership(Membership::new(
+    log.push(EntryPayload::Membership(Membership::new_with_defaults(
         vec![[A.node].into()],
-        (),
+        [],
     )));
     log.each([
         Command::Version(VERSION_MAX),
@@ -103,9 +103,12 @@ struct ScenarioLog {
 }
 
 impl ScenarioLog {
-    fn push(&mut self, payload: EntryPayload<Types>) {
+    fn push(&mut self, payload: EntryPayload<EntryContent, Membership>) {
         let log_id = LogId::new(
-            CommittedLeaderId::new(self.term, A.node),
+            LeaderId {
+                term: self.term,
+                node_id: A.node,
+            },
             self.entries.len() as u64,
         );
         self.entries.push(LogEntry { log_id, payload });

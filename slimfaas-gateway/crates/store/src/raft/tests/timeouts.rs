@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use openraft::async_runtime::WatchReceiver as _;
 use parking_lot::Mutex;
 use slimfaas_peer::{CallError, CallKind, Lost};
 use slimfaas_platform::clock;
@@ -14,11 +15,15 @@ use crate::raft::links::kind;
 use crate::raft::node::PEER_DOWN_TIMEOUT;
 use crate::test_util::cluster::{StoreCluster, WAIT, enqueue};
 use crate::test_util::disk::SimulatedDisk;
+use crate::tests::padding;
 use crate::transport::{Calling, Transport};
 use crate::{DiskWriter, Storage};
 
 /// Size of the request of [`enqueue`]. No other entry is as large.
 const REQUEST_BYTES: usize = 1024;
+
+const ENTRY_BYTES: usize = 32 << 10;
+const LOG_BYTES_MAX: usize = 2 << 20;
 
 /// A delay that exceeds every timeout.
 const LOST: Duration = Duration::MAX;
@@ -27,11 +32,26 @@ const LOST: Duration = Duration::MAX;
 #[derive(Default)]
 struct Faults {
     delays: Vec<Duration>,
+    /// Limits the delays to the appends from or to one node.
+    only: Mutex<Option<FaultyLink>>,
     sent: Mutex<BTreeMap<SocketAddr, usize>>,
+    /// All appends, with and without entries.
+    appends: Mutex<usize>,
+}
+
+enum FaultyLink {
+    From(String),
+    To(SocketAddr),
 }
 
 impl Faults {
-    fn next_delay(&self, to: SocketAddr) -> Duration {
+    fn next_delay(&self, from: &str, to: SocketAddr) -> Duration {
+        match &*self.only.lock() {
+            Some(FaultyLink::From(sender)) if sender != from => return Duration::ZERO,
+            Some(FaultyLink::To(receiver)) if *receiver != to => return Duration::ZERO,
+            _ => {}
+        }
+
         let mut sent = self.sent.lock();
         let count = sent.entry(to).or_default();
         *count += 1;
@@ -44,6 +64,7 @@ impl Faults {
 }
 
 struct FaultyTransport {
+    name: String,
     inner: Arc<dyn Transport>,
     faults: Arc<Faults>,
 }
@@ -56,11 +77,14 @@ impl Transport for FaultyTransport {
         payload: Bytes,
         timeout: Duration,
     ) -> Calling<'_> {
+        if payload[0] == kind::APPEND {
+            *self.faults.appends.lock() += 1;
+        }
         if payload[0] != kind::APPEND || payload.len() < REQUEST_BYTES {
             return self.inner.call(to, lane, payload, timeout);
         }
 
-        let delay = self.faults.next_delay(to);
+        let delay = self.faults.next_delay(&self.name, to);
         Box::pin(async move {
             tokio::time::sleep(delay.min(timeout)).await;
             match timeout.checked_sub(delay) {
@@ -81,8 +105,11 @@ async fn start(names: &[&str], delays: Vec<Duration>) -> (StoreCluster, Arc<Faul
     for name in names {
         let started = cluster.start_with(name, |options| {
             options.writer = DiskWriter::Inline;
+            options.budget.entry = ENTRY_BYTES;
+            options.budget.log_max = LOG_BYTES_MAX as u64;
             options.storage = Storage::Backend(SimulatedDisk::default().backend());
             options.transport = Arc::new(FaultyTransport {
+                name: (*name).to_owned(),
                 inner: Arc::clone(&options.transport),
                 faults: Arc::clone(&faults),
             });
@@ -132,14 +159,173 @@ async fn two_lost_appends_start_no_election() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_whose_entries_never_arrive_loses_its_followers() {
-    let (cluster, _faults) = start(&["a", "b", "c"], vec![LOST; 1000]).await;
-    let leader = cluster.store(&cluster.leader().await);
+async fn a_leader_whose_entries_never_arrive_is_replaced() {
+    let (cluster, faults) = start(&["a", "b", "c"], vec![LOST; 1000]).await;
+    let leader = cluster.leader().await;
+    *faults.only.lock() = Some(FaultyLink::From(leader.clone()));
+
+    let took = time_to_commit(&cluster, &leader).await;
+
+    assert!(took < Duration::from_secs(12), "{took:?}");
+    assert_ne!(cluster.leader().await, leader);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_follower_does_not_keep_the_log_beyond_its_limit() {
+    const ENTRIES_MAX: usize = LOG_BYTES_MAX / ENTRY_BYTES;
+    let delays = vec![Duration::from_millis(900); 1000];
+    let (cluster, faults) = start(&["a", "b", "c"], delays).await;
+    let leader = cluster.leader().await;
+    let follower = if leader == "a" { "b" } else { "a" };
+    *faults.only.lock() = Some(FaultyLink::To(cluster.nodes[follower].at));
+
+    let leader = &cluster.nodes[&leader];
+    for _ in 0..6 * ENTRIES_MAX {
+        leader.propose(padding(ENTRY_BYTES)).await;
+
+        let entries = leader.store.status().last_log - leader.store.first_log();
+        assert!(entries < 3 * ENTRIES_MAX as u64, "{entries} entries");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_busy_leader_reports_a_commit_with_the_next_entry() {
+    const ENTRIES: usize = 50;
+    let (cluster, faults) = start(&["a", "b"], Vec::new()).await;
+    let leader = &cluster.nodes[&cluster.leader().await];
+    let before = *faults.appends.lock();
+
+    for number in 1..=ENTRIES {
+        leader.propose(enqueue(number as _, "f")).await;
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+
+    let appends = *faults.appends.lock() - before;
+    assert!(appends < ENTRIES * 3 / 2, "{appends} appends");
+}
+
+/// The time that each sync of a node takes.
+type SyncTime = Arc<Mutex<Duration>>;
+
+async fn start_with_disk(cluster: &mut StoreCluster, name: &str) -> SyncTime {
+    let sync_time = SyncTime::default();
+    let latency = Arc::clone(&sync_time);
+    let started = cluster.start_with(name, |options| {
+        options.writer = DiskWriter::Task(Arc::new(move || *latency.lock()));
+        options.storage = Storage::Backend(SimulatedDisk::default().backend());
+    });
+    started.await;
+    sync_time
+}
+
+/// Starts three nodes whose disks take `sync` for each sync from now on.
+async fn start_with_disks(sync: Duration) -> (StoreCluster, BTreeMap<&'static str, SyncTime>) {
+    let mut cluster = StoreCluster::new();
+    let mut disks = BTreeMap::new();
+    for name in ["a", "b", "c"] {
+        disks.insert(name, start_with_disk(&mut cluster, name).await);
+    }
+    cluster.until_voters(3).await;
+
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    for disk in disks.values() {
+        *disk.lock() = sync;
+    }
+    (cluster, disks)
+}
+
+/// Returns how long a follower of `leader` needs to commit a request.
+async fn time_to_commit(cluster: &StoreCluster, leader: &str) -> Duration {
+    let follower = if leader == "a" { "b" } else { "a" };
+    let began = clock::now();
+    cluster.nodes[follower].propose(enqueue(1, "f")).await;
+    clock::now() - began
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_crashed_leader_is_replaced_with_disks_of_any_speed() {
+    for sync in [1, 20, 100, 500].map(Duration::from_millis) {
+        for _ in 0..3 {
+            let (mut cluster, _disks) = start_with_disks(sync).await;
+            let leader = cluster.leader().await;
+
+            cluster.kill(&leader).await;
+
+            let took = time_to_commit(&cluster, &leader).await;
+            let limit = Duration::from_millis(900) + 16 * sync;
+            assert!(took < limit, "{took:?} with syncs of {sync:?}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_with_a_stalled_disk_is_replaced() {
+    let (cluster, disks) = start_with_disks(Duration::from_millis(1)).await;
+    let leader = cluster.leader().await;
+    *disks[leader.as_str()].lock() = Duration::from_secs(600);
+
+    let took = time_to_commit(&cluster, &leader).await;
+
+    assert!(took < Duration::from_secs(3), "{took:?}");
+}
+
+fn is_joint(cluster: &StoreCluster, name: &str) -> bool {
+    let node = cluster.store(name).inner.node().unwrap();
+    let metrics = node.context.raft.server_metrics().borrow_watched().clone();
+    metrics.membership_config.get_joint_config().len() > 1
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_next_leader_completes_a_joint_membership() {
+    let (mut cluster, _disks) = start_with_disks(Duration::from_millis(20)).await;
+    let leader = cluster.leader().await;
+    let follower = if leader == "a" { "b" } else { "a" };
+
+    start_with_disk(&mut cluster, "d").await;
+    start_with_disk(&mut cluster, "e").await;
+    cluster.until_voters(5).await;
+    tokio::time::sleep(Duration::from_secs(1)).await;
+
+    // A change of only one voter needs no joint membership.
+    cluster.scale_to(&["a", "b", "c"]);
+    let changing = async {
+        while !is_joint(&cluster, follower) {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    };
+    tokio::time::timeout(WAIT, changing).await.unwrap();
+    cluster.kill(&leader).await;
+
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    assert!(!is_joint(&cluster, follower));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stopping_leader_leaves_a_successor() {
+    let sync = Duration::from_millis(5);
+    let (mut cluster, _disks) = start_with_disks(sync).await;
+    let leader = cluster.leader().await;
+
+    let began = clock::now();
+    cluster.stop(&leader).await;
+    time_to_commit(&cluster, &leader).await;
+
+    let took = clock::now() - began;
+    assert!(took < 20 * sync, "{took:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_returning_follower_starts_no_election() {
+    let (cluster, _faults) = start(&["a", "b", "c"], Vec::new()).await;
+    let leader = cluster.leader().await;
     let term = highest_term(&cluster);
 
-    let _ = leader.propose(enqueue(1, "f"), WAIT / 6).await;
+    cluster.cut(if leader == "a" { "b" } else { "a" }, true);
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    cluster.net.heal();
+    tokio::time::sleep(Duration::from_secs(2)).await;
 
-    assert!(highest_term(&cluster) > term);
+    assert_eq!(highest_term(&cluster), term);
 }
 
 #[tokio::test(start_paused = true)]

@@ -152,10 +152,6 @@ impl StoreWriter {
             .log
             .durable
             .send_modify(|durable| *durable = last_log_id.max(*durable));
-
-        for done in self.awaiting_install.drain(..) {
-            let _ = done.send(());
-        }
         Ok(())
     }
 

@@ -20,13 +20,14 @@ use k8s_openapi::api::authorization::v1::ResourceAttributes;
 use k8s_openapi::api::core::v1::{Namespace, Pod, Secret, Service, ServiceAccount};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::rbac::v1::ClusterRoleBinding;
+use kube::api::PostParams;
 use kube::runtime::watcher;
-use kube::{Client, Resource, ResourceExt};
-use slimfaas_kube_objects::api::{Api, WatchEvents};
+use kube::{Api, Client, Resource, ResourceExt};
 use slimfaas_kube_objects::client::{
     BAD_REQUEST, CONFLICT, ConnectError, FORBIDDEN, RESPONSE_TIMEOUT, RequestError, UNPROCESSABLE,
     with_timeout,
 };
+use slimfaas_kube_objects::collection::{ApiExt as _, WatchEvents};
 use slimfaas_kube_objects::installation::{
     AGENT_NAME, INSTALLATION_LABEL, Installation, NAMESPACE_POLICY,
 };
@@ -144,9 +145,12 @@ impl NodeApi {
 
         let events = relist_after_errors(move || {
             let streamed = api
+                .collection()
                 .watch(config.clone().streaming_lists())
                 .take_while(|event| std::future::ready(!rejects_streaming(event)));
-            streamed.chain(api.watch(config.clone())).boxed()
+            streamed
+                .chain(api.collection().watch(config.clone()))
+                .boxed()
         });
 
         watches::into_changes(
@@ -191,7 +195,9 @@ impl NodeApi {
 
     fn watch_policies(&self) -> BoxStream<'static, PlanEvent> {
         let api = Api::<ClusterRoleBinding>::all(self.client.clone());
-        let events = api.watch(watches::config().labels(INSTALLATION_LABEL));
+        let events = api
+            .collection()
+            .watch(watches::config().labels(INSTALLATION_LABEL));
 
         watches::into_changes(
             with_backoff(events, ListPermission::Optional),
@@ -292,8 +298,8 @@ impl NodeApi {
         let api = self.secrets();
 
         let written = match secret.metadata.resource_version {
-            Some(_) => with_timeout(api.replace(AGENT_NAME, secret)).await,
-            None => with_timeout(api.create(secret)).await,
+            Some(_) => with_timeout(api.replace(AGENT_NAME, &PostParams::default(), secret)).await,
+            None => with_timeout(api.create(&PostParams::default(), secret)).await,
         };
         written.map(drop).map_err(NodeApiError::of)
     }

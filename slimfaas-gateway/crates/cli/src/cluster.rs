@@ -9,10 +9,10 @@ use k8s_openapi::api::authorization::v1::ResourceAttributes;
 use k8s_openapi::api::core::v1::{Namespace, Pod, Secret};
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ListParams};
 use kube::config::KubeConfigOptions;
-use kube::{Client, ResourceExt};
+use kube::{Api, Client, ResourceExt};
 use serde_json::{Value, json};
-use slimfaas_kube_objects::api::Api;
 use slimfaas_kube_objects::client::{FORBIDDEN, NOT_FOUND, RequestError};
+use slimfaas_kube_objects::collection::{ApiExt as _, bounded};
 use slimfaas_kube_objects::destination_rule;
 use slimfaas_kube_objects::installation::INSTALLATION_LABEL;
 use slimfaas_kube_objects::kinds::{KINDS, KindInfo};
@@ -134,7 +134,7 @@ impl RemoteCluster {
             .map_err(|error| RemoteError::Config(error.to_string()))?;
 
         Ok(Self {
-            client: Client::try_from(config)?,
+            client: bounded(Client::try_from(config)?),
             namespace,
         })
     }
@@ -181,13 +181,18 @@ impl RemoteCluster {
             .labels(GATEWAYS)
             .fields("status.phase=Running");
         let api = Api::<Pod>::namespaced(self.client(), self.namespace());
-        let local = api.list(&running).await?.items;
+        let local = api.collection().list(&running).await?;
         if !local.is_empty() && self.is_cluster_wide(&local[0]).await? {
             return Ok(local);
         }
 
-        let listed = unless_forbidden(Api::<Pod>::all(self.client()).list(&running).await)?;
-        let visible = listed.map(|list| list.items).unwrap_or_default();
+        let listed = unless_forbidden(
+            Api::<Pod>::all(self.client())
+                .collection()
+                .list(&running)
+                .await,
+        )?;
+        let visible = listed.unwrap_or_default();
         let serving = self.serving(&visible).await?;
 
         let mut cluster_wide = Vec::new();
@@ -435,8 +440,8 @@ pub(crate) fn resource(group: &str, version: &str, kind: &str) -> ApiResource {
 
 /// Returns `None` if the list is forbidden.
 async fn list(api: Api<DynamicObject>, labels: &str) -> kube::Result<ListedObjects> {
-    let listed = unless_forbidden(api.list(&ListParams::default().labels(labels)).await)?;
-    Ok(listed.map(|list| list.items))
+    let params = ListParams::default().labels(labels);
+    unless_forbidden(api.collection().list(&params).await)
 }
 
 fn unless_forbidden<T>(result: kube::Result<T>) -> kube::Result<Option<T>> {

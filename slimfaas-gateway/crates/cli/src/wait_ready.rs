@@ -9,10 +9,10 @@ use anyhow::{Context, Result, bail};
 use clap::Args;
 use k8s_openapi::api::apps::v1::{DaemonSet, StatefulSet};
 use k8s_openapi::api::core::v1::{Event, Pod};
-use kube::Client;
 use kube::api::ListParams;
-use slimfaas_kube_objects::api::Api;
+use kube::{Api, Client};
 use slimfaas_kube_objects::client::{self, RequestError, with_timeout};
+use slimfaas_kube_objects::collection::ApiExt as _;
 use slimfaas_kube_objects::failure::{StartEvent, StartEvents};
 use slimfaas_platform::clock;
 
@@ -100,12 +100,12 @@ async fn read_rollout(
     match component {
         Component::Gateways => {
             let api = Api::<StatefulSet>::namespaced(client.clone(), namespace);
-            let mut sets = with_timeout(api.list(&by_name)).await?.items;
+            let mut sets = with_timeout(api.collection().list(&by_name)).await?;
             Ok(sets.pop().map(ComponentRollout::of_stateful_set))
         }
         Component::Agents => {
             let api = Api::<DaemonSet>::namespaced(client.clone(), namespace);
-            let mut sets = with_timeout(api.list(&by_name)).await?.items;
+            let mut sets = with_timeout(api.collection().list(&by_name)).await?;
             Ok(sets.pop().map(ComponentRollout::of_daemon_set))
         }
     }
@@ -121,7 +121,7 @@ async fn read_pods(
 
     let mut pods = Vec::new();
     let params = ListParams::default().labels(&selector);
-    with_timeout(api.visit(params, |pod| pods.push(pod))).await?;
+    with_timeout(api.collection().visit(params, |pod| pods.push(pod))).await?;
     Ok(pods)
 }
 
@@ -129,7 +129,7 @@ async fn read_events(client: &Client, namespace: &str) -> Result<StartEvents, Re
     let api = Api::<Event>::namespaced(client.clone(), namespace);
 
     let mut events = StartEvents::default();
-    let list = api.visit(ListParams::default(), |event| {
+    let list = api.collection().visit(ListParams::default(), |event| {
         if let Some(event) = StartEvent::of(event) {
             events.put(event);
         }

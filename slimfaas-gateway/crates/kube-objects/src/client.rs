@@ -19,6 +19,7 @@ use tower::{BoxError, ServiceBuilder, ServiceExt};
 
 use self::admission::{ApiAdmission, ApiPriority};
 use self::transport::ApiTransport;
+use crate::collection::bounded;
 
 /// Timeout of a request that is better repeated than sent late, including its wait for a permit.
 pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -131,7 +132,7 @@ fn new_client(
             tokio::time::timeout(ADMITTED_TIMEOUT, sender.oneshot(request)).await?
         }
     });
-    Ok(Client::new(service, &config.default_namespace))
+    Ok(bounded(Client::new(service, &config.default_namespace)))
 }
 
 /// Connects like [`ApiClients::connect`], for a process whose requests all have one priority.

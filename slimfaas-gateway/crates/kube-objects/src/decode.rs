@@ -1,28 +1,22 @@
-//! The only deserializer of Kubernetes objects. Pure.
+//! Decodes Kubernetes objects with k8s-openapi's deserializers. Pure.
 //!
 //! The `Deserialize` of a type such as `Pod` is megabytes of generic code, which is compiled again
 //! for each deserializer, in each crate that uses it. [`Decode::from_json`] is not generic, so it
-//! is compiled once, here. To read another type, add it to a list below.
-//!
-//! Most kinds are reduced to the `fields` that SlimFaas uses.
-
-mod fields;
+//! is compiled once, here. To read another type, add it to the list below.
 
 use std::collections::BTreeMap;
 
 use k8s_openapi::ByteString;
 use k8s_openapi::api::{
-    apps, authorization, autoscaling, batch, coordination, core, discovery, networking, policy,
-    rbac,
+    apps, authorization, autoscaling, batch, coordination, core, discovery, events, networking,
+    policy, rbac,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ManagedFieldsEntry;
 use kube::core::{DynamicObject, ObjectMeta, PartialObjectMeta, Status};
 use serde::Serialize;
 use serde_json::ser::PrettyFormatter;
-use serde_json::{Serializer, Value, from_str as all_fields};
+use serde_json::{Serializer, Value};
 use slimfaas_config::describe_json_error;
-
-use self::fields::{Used, UsedFields};
 
 /// A Kubernetes object, or a part of one, that can be read from JSON.
 pub trait Decode: Sized {
@@ -42,22 +36,17 @@ pub trait Decode: Sized {
 }
 
 macro_rules! impl_decode {
-    ($read:ident: $($decoded:ty,)*) => {$(
+    ($($decoded:ty,)*) => {$(
         impl Decode for $decoded {
             #[inline(never)]
             fn from_json(json: &str) -> serde_json::Result<Self> {
-                $read(json)
+                serde_json::from_str(json)
             }
         }
     )*};
 }
 
-fn used_fields<T: UsedFields>(json: &str) -> serde_json::Result<T> {
-    all_fields::<Used<T>>(json).map(|Used(object)| object)
-}
-
 impl_decode! {
-    used_fields:
     apps::v1::DaemonSet,
     apps::v1::Deployment,
     apps::v1::StatefulSet,
@@ -65,25 +54,22 @@ impl_decode! {
     autoscaling::v2::HorizontalPodAutoscaler,
     batch::v1::CronJob,
     batch::v1::Job,
+    coordination::v1::Lease,
+    core::v1::ConfigMap,
     core::v1::Event,
     core::v1::Namespace,
     core::v1::PersistentVolumeClaim,
     core::v1::Pod,
+    core::v1::Secret,
     core::v1::Service,
     core::v1::ServiceAccount,
     discovery::v1::EndpointSlice,
+    events::v1::Event,
     networking::v1::Ingress,
+    networking::v1::NetworkPolicy,
     policy::v1::PodDisruptionBudget,
     rbac::v1::ClusterRole,
     rbac::v1::ClusterRoleBinding,
-}
-
-impl_decode! {
-    all_fields:
-    coordination::v1::Lease,
-    core::v1::ConfigMap,
-    core::v1::Secret,
-    networking::v1::NetworkPolicy,
     DynamicObject,
     PartialObjectMeta<DynamicObject>,
     Status,
@@ -170,38 +156,6 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-
-    #[test]
-    fn skips_unused_fields_whatever_they_contain() {
-        let spec =
-            json!({"affinity": 1, "containers": null, "volumes": [{"projected": {"sources": 1}}]});
-        let manifest = json!({"spec": spec, "status": {"podIPs": [{"ip": "10.0.0.1"}]}});
-
-        let pod = json!(core::v1::Pod::from_value(&manifest).unwrap());
-
-        assert_eq!(
-            pod["spec"],
-            json!({"containers": [], "volumes": [{"name": "", "projected": {}}]})
-        );
-        assert_eq!(pod["status"], manifest["status"]);
-    }
-
-    #[test]
-    fn keeps_only_the_gateways_managed_fields_of_a_pod() {
-        let json = r#"{"metadata": {"managedFields": [
-            {"manager": "kubelet", "fieldsV1": {"f:status": {}}},
-            {"manager": "slimfaas", "fieldsV1": {"f:spec": {}}, "subresource": "resize"}
-        ]}}"#;
-
-        let pod = json!(core::v1::Pod::from_json(json).unwrap());
-
-        let own =
-            json!({"manager": "slimfaas", "fieldsV1": {"f:spec": {}}, "subresource": "resize"});
-        assert_eq!(
-            pod["metadata"]["managedFields"],
-            json!([{"manager": "kubelet"}, own])
-        );
-    }
 
     #[test]
     fn names_the_invalid_field_without_its_value() {

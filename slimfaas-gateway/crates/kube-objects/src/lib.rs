@@ -3,7 +3,7 @@
 //! In the order of the data:
 //!
 //! 1. [`client`] connects to the API server, and [`rbac`] explains the requests that it denies.
-//! 2. [`api`] reads and writes objects, and [`watches`] follows those in the selected
+//! 2. [`collection`] lists objects, and [`watches`] follows those in the selected
 //!    [`namespaces`]. Each object is held to the [`bounds`], and then goes through [`decode`].
 //! 3. Pure modules reduce each object to the facts that SlimFaas needs:
 //!    - [`workload`], for the table of [`kinds`], with [`autoscalers`] and disruption [`budgets`];
@@ -15,11 +15,11 @@
 //! [`object`] identifies objects and their owners. [`fixtures`] has objects for tests.
 #![deny(missing_docs, clippy::missing_errors_doc)]
 
-pub mod api;
 pub mod autoscalers;
 pub mod bounds;
 pub mod budgets;
 pub mod client;
+pub mod collection;
 pub mod decode;
 pub mod destination_rule;
 pub mod failure;

@@ -8,14 +8,14 @@ use std::time::Duration;
 use k8s_openapi::api::authorization::v1::{
     ResourceAttributes, SubjectAccessReview, SubjectAccessReviewSpec,
 };
-use kube::Client;
+use kube::api::PostParams;
 use kube::core::Status;
 use kube::runtime::watcher;
+use kube::{Api, Client};
 use parking_lot::Mutex;
 use slimfaas_platform::clock;
 use slimfaas_platform::clock::Instant;
 
-use crate::api::Api;
 use crate::client::{FORBIDDEN, RequestError};
 
 /// Time without a denial after which a permission counts as granted, so that the next denial is
@@ -51,7 +51,7 @@ pub async fn review_access(
     };
 
     let api = Api::<SubjectAccessReview>::all(client);
-    let reviewed = api.create(&review).await?.decode()?;
+    let reviewed = api.create(&PostParams::default(), &review).await?;
     Ok(reviewed.status.map(|status| status.allowed))
 }
 

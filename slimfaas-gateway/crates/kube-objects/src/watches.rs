@@ -11,10 +11,10 @@ use k8s_openapi::NamespaceResourceScope;
 use kube::api::{ApiResource, DynamicObject};
 use kube::runtime::watcher;
 use kube::runtime::watcher::Event;
-use kube::{Client, Resource, ResourceExt};
+use kube::{Api, Client, Resource, ResourceExt};
 
 use self::backoff::{ListPermission, with_backoff};
-use crate::api::{Api, PAGE_SIZE, WatchEvents};
+use crate::collection::{ApiExt as _, PAGE_SIZE, WatchEvents};
 use crate::decode::Decode;
 use crate::namespaces::WatchScope;
 use crate::object::Uid;
@@ -70,7 +70,7 @@ pub fn follow<K: Watchable, C: Send + 'static>(
     read: impl Fn(K) -> Option<C> + Send + 'static,
     notify: impl Fn(WatchNotice) -> C + Send + 'static,
 ) -> BoxStream<'static, C> {
-    let events = with_backoff(api.watch(config), ListPermission::Required);
+    let events = with_backoff(api.collection().watch(config), ListPermission::Required);
     into_changes(events, read, notify)
 }
 

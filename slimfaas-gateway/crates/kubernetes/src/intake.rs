@@ -11,9 +11,10 @@ mod ledger;
 use std::sync::Arc;
 
 use futures::stream::{self, BoxStream, StreamExt};
+use kube::Api;
 use kube::runtime::watcher;
 use parking_lot::{Mutex, MutexGuard};
-use slimfaas_kube_objects::api::{Api, WatchEvents};
+use slimfaas_kube_objects::collection::{ApiExt as _, Collection, WatchEvents};
 use slimfaas_kube_objects::kinds::SleepKind;
 use slimfaas_kube_objects::namespaces::NamespaceSelection;
 use slimfaas_kube_objects::watches::backoff::{ListPermission, with_backoff};
@@ -125,8 +126,9 @@ impl FactIntake {
         read: impl Fn(K) -> Option<C> + Clone + Send + 'static,
         notify: impl Fn(WatchNotice) -> C + Send + 'static,
     ) -> BoxStream<'static, C> {
-        let watch =
-            move |api: Api<K>| with_backoff(api.watch(config.clone()), ListPermission::Required);
+        let watch = move |objects: Collection<K>| {
+            with_backoff(objects.watch(config.clone()), ListPermission::Required)
+        };
         self.follow_with(api, watch, read, notify)
             .map(|admitted| admitted.change)
             .boxed()
@@ -136,14 +138,17 @@ impl FactIntake {
     pub(crate) fn follow_with<K: Watchable, C: Charged>(
         self: &Arc<Self>,
         api: Api<K>,
-        watch: impl Fn(Api<K>) -> WatchEvents<K> + Send + 'static,
+        watch: impl Fn(Collection<K>) -> WatchEvents<K> + Send + 'static,
         read: impl Fn(K) -> Option<C> + Clone + Send + 'static,
         notify: impl Fn(WatchNotice) -> C + Send + 'static,
     ) -> BoxStream<'static, TenantChange<C>> {
         let open = move |namespace: Option<&str>| -> ObjectEvents<C> {
-            let api = namespace.map_or_else(|| api.clone(), |name| api.within(name));
+            let objects = match namespace {
+                Some(namespace) => api.collection().within(namespace),
+                None => api.collection(),
+            };
             let read = read.clone();
-            watch(api)
+            watch(objects)
                 .map(move |event| event.map(|event| filter::read_event(event, &read)))
                 .boxed()
         };

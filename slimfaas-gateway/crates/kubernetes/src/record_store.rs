@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
 use k8s_openapi::api::core::v1::ConfigMap;
-use kube::Client;
 use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
+use kube::{Api, Client};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use slimfaas_kube_objects::api::Api;
+use slimfaas_kube_objects::bounds;
 use slimfaas_kube_objects::client::{CONFLICT, RequestError, UNPROCESSABLE};
 use slimfaas_kube_objects::object::{FIELD_MANAGER, NAME_MAX};
 use slimfaas_kube_objects::workload::Workload;
@@ -219,10 +219,13 @@ pub(crate) async fn create(
 
     let api = Api::<ConfigMap>::namespaced(client.clone(), namespace);
     let params = PatchParams::apply(FIELD_MANAGER);
-    Ok(api
-        .patch(name, &params, &Patch::Apply(object))
-        .await?
-        .decode()?)
+    let applied = api.patch(name, &params, &Patch::Apply(object)).await?;
+
+    // Its records are unknown, and a write based on their absence could replace one.
+    if bounds::is_outline(&applied.metadata) {
+        return Err(RequestError::Outdated);
+    }
+    Ok(applied)
 }
 
 /// Reads a record from the API server.

@@ -21,11 +21,11 @@ use futures::stream::{BoxStream, StreamExt};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
-use kube::api::{DeleteParams, Patch, PatchParams};
-use kube::{Client, ResourceExt};
-use slimfaas_kube_objects::api::Api;
+use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
+use kube::{Api, Client, ResourceExt};
 use slimfaas_kube_objects::bounds;
 use slimfaas_kube_objects::client::{CONFLICT, NOT_FOUND};
+use slimfaas_kube_objects::decode::Decode as _;
 use slimfaas_kube_objects::object::{FIELD_MANAGER, Uid};
 use slimfaas_kube_objects::services::slice;
 use slimfaas_kube_objects::services::slice::ServiceSlice;
@@ -768,8 +768,11 @@ async fn send(
         )?;
     }
     for service in &write.create_services {
-        let object = service.manifest(&owner);
-        ignore_status(CONFLICT, services.create(&object).await)?;
+        let object = Service::from_value(&service.manifest(&owner)).expect("the manifest is valid");
+        ignore_status(
+            CONFLICT,
+            services.create(&PostParams::default(), &object).await,
+        )?;
     }
     Ok(())
 }

@@ -5,8 +5,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::rbac::v1::{ClusterRoleBinding, RoleBinding};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
-use kube::{Client, Resource};
-use slimfaas_kube_objects::api::Api;
+use kube::{Api, Client, Resource};
 use slimfaas_kube_objects::namespaces::NamespaceSelection;
 
 /// Name of the RoleBinding in the gateway's own namespace.

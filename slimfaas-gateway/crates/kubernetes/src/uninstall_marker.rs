@@ -1,9 +1,9 @@
 //! Reads the gateways' StatefulSet, which a restore marks to keep them from writing.
 
 use k8s_openapi::api::apps::v1::StatefulSet;
-use kube::Client;
 use kube::api::ListParams;
-use slimfaas_kube_objects::api::Api;
+use kube::{Api, Client};
+use slimfaas_kube_objects::collection::ApiExt as _;
 
 /// Name of the gateways' StatefulSet, and of their Service.
 pub(crate) const GATEWAYS: &str = "slimfaas";
@@ -15,5 +15,5 @@ pub(crate) async fn read_gateways(
 ) -> kube::Result<Option<StatefulSet>> {
     let api = Api::<StatefulSet>::namespaced(client.clone(), namespace);
     let params = ListParams::default().fields(&format!("metadata.name={GATEWAYS}"));
-    Ok(api.list(&params).await?.items.pop())
+    Ok(api.collection().list(&params).await?.pop())
 }

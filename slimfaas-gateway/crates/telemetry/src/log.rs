@@ -99,6 +99,8 @@ fn filter(log: &Log) -> Result<EnvFilter, LogError> {
     if !directives.contains("openraft") {
         directives.insert_str(0, "openraft=off,");
     }
+    // kube warns with the whole text of an object that it cannot decode, which may hold secrets.
+    directives.insert_str(0, "kube_client::client=error,");
 
     EnvFilter::builder()
         .parse(directives)

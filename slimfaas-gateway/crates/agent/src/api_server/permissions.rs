@@ -12,8 +12,8 @@ use k8s_openapi::api::rbac::v1::{
 };
 use kube::runtime::watcher;
 use kube::runtime::watcher::Event;
-use kube::{Resource, ResourceExt};
-use slimfaas_kube_objects::api::{Api, WatchEvents};
+use kube::{Api, Resource, ResourceExt};
+use slimfaas_kube_objects::collection::{ApiExt as _, Collection, WatchEvents};
 use slimfaas_kube_objects::installation::Installation;
 use slimfaas_kube_objects::watches::backoff::{ListPermission, with_backoff};
 use slimfaas_kube_objects::{bounds, watches};
@@ -32,12 +32,12 @@ impl NodeApi {
         let mut cluster_roles = KnownScopes::default();
         let mut cluster_bindings = KnownScopes::default();
         let watches: [_; KINDS] = [
-            self.watch_rbac(Api::<Role>::watch_metadata, namespace_changed),
-            self.watch_rbac(Api::<RoleBinding>::watch_metadata, namespace_changed),
-            self.watch_rbac(Api::watch, move |event| {
+            self.watch_rbac(Collection::<Role>::watch_metadata, namespace_changed),
+            self.watch_rbac(Collection::<RoleBinding>::watch_metadata, namespace_changed),
+            self.watch_rbac(Collection::watch, move |event| {
                 cluster_roles.apply(event, scopes_of_role)
             }),
-            self.watch_rbac(Api::watch, move |event| {
+            self.watch_rbac(Collection::watch, move |event| {
                 cluster_bindings.apply(event, scopes_of_binding)
             }),
         ];
@@ -53,13 +53,13 @@ impl NodeApi {
     }
 
     /// Watches one kind with `watch`. `changes_of` returns the scopes that an event has changed.
-    fn watch_rbac<K: Resource<DynamicType = ()> + 'static, Object: Send + 'static>(
+    fn watch_rbac<K: Resource<DynamicType = ()> + Clone + 'static, Object: Send + 'static>(
         &self,
-        watch: fn(&Api<K>, watcher::Config) -> WatchEvents<Object>,
+        watch: fn(Collection<K>, watcher::Config) -> WatchEvents<Object>,
         mut changes_of: impl FnMut(Event<Object>) -> BTreeSet<RbacScope> + Send + 'static,
     ) -> BoxStream<'static, RbacEvent> {
         let api = Api::<K>::all(self.client.clone());
-        let events = relist_after_errors(move || watch(&api, watches::config()));
+        let events = relist_after_errors(move || watch(api.collection(), watches::config()));
 
         let convert = move |event| match event {
             Ok(Event::InitDone) => vec![RbacEvent::Listed],

@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use futures::stream::StreamExt;
 use k8s_openapi::api::core::v1::Node;
+use kube::Api;
 use kube::api::{ApiResource, DynamicObject, Patch, PatchParams};
 use kube::runtime::watcher::Event;
 use serde_json::{Value, json};
-use slimfaas_kube_objects::api::Api;
 use slimfaas_kube_objects::client::with_timeout;
+use slimfaas_kube_objects::collection::ApiExt as _;
 use slimfaas_kube_objects::watches;
 
 use super::{NodeApi, NodeApiError};
@@ -30,7 +31,9 @@ impl NodeApi {
 
     async fn watch_and_remove_taint(&self, name: &str, key: &str) -> Result<(), NodeApiError> {
         let nodes = Api::all_with(self.client.clone(), &ApiResource::erase::<Node>(&()));
-        let mut events = nodes.watch(watches::config().fields(&format!("metadata.name={name}")));
+        let mut events = nodes
+            .collection()
+            .watch(watches::config().fields(&format!("metadata.name={name}")));
         let params = PatchParams::default();
 
         while let Some(event) = events.next().await {

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use k8s_openapi::api::apps::v1::DaemonSet;
 use k8s_openapi::api::core::v1::{Pod, PodSpec, PodStatus};
-use kube::ResourceExt;
 use kube::api::{ListParams, ObjectMeta, Patch, PatchParams};
+use kube::{Api, ResourceExt};
 use serde_json::json;
-use slimfaas_kube_objects::api::Api;
 use slimfaas_kube_objects::client::with_timeout;
+use slimfaas_kube_objects::collection::ApiExt as _;
 use slimfaas_kube_objects::installation::AGENT_NAME;
 use slimfaas_kube_objects::pod::is_node_lost;
 
@@ -94,7 +94,8 @@ impl NodeApi {
         let set = self.read_daemon_set().await?.unwrap_or_default().metadata;
         let mut nodes = PendingNodes::default();
 
-        pods.visit(ListParams::default(), |pod| nodes.add(&pod, &set))
+        pods.collection()
+            .visit(ListParams::default(), |pod| nodes.add(&pod, &set))
             .await
             .map_err(|error| NodeApiError::of(error.into()))?;
         Ok(nodes)
@@ -155,10 +156,10 @@ impl NodeApi {
     /// Lists by name, which the permission for the agents' watch includes.
     async fn read_daemon_set(&self) -> Result<Option<DaemonSet>, NodeApiError> {
         let params = ListParams::default().fields(&format!("metadata.name={AGENT_NAME}"));
-        let list = with_timeout(self.daemon_sets().list(&params))
+        let list = with_timeout(self.daemon_sets().collection().list(&params))
             .await
             .map_err(NodeApiError::of)?;
-        Ok(list.items.into_iter().next())
+        Ok(list.into_iter().next())
     }
 
     fn daemon_sets(&self) -> Api<DaemonSet> {

@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use anyhow::{Context, Result};
 use clap::Args;
 use k8s_openapi::api::core::v1::Pod;
-use kube::api::{ApiResource, ListParams};
-use kube::{Client, ResourceExt};
+use kube::api::{ApiResource, DynamicObject, ListParams};
+use kube::{Api, Client, ResourceExt};
 use serde_json::{Value, json};
-use slimfaas_kube_objects::api::Api;
+use slimfaas_kube_objects::collection::ApiExt as _;
 
 use super::environment::{
     TestEnvironment, TestedGateway, TestedNode, disposable_storage_class, select_nodes,
@@ -107,7 +107,10 @@ async fn list(
     resource: ApiResource,
     labels: &str,
 ) -> Result<Vec<Value>, RemoteError> {
-    let api = Api::all_with(client.clone(), &resource);
-    let list = api.list(&ListParams::default().labels(labels)).await?;
-    Ok(list.items.iter().map(|object| json!(object)).collect())
+    let api = Api::<DynamicObject>::all_with(client.clone(), &resource);
+    let list = api
+        .collection()
+        .list(&ListParams::default().labels(labels))
+        .await?;
+    Ok(list.iter().map(|object| json!(object)).collect())
 }

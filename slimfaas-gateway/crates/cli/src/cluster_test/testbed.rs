@@ -7,14 +7,14 @@ use anyhow::{Context, bail};
 use futures::future::join_all;
 use http::Method;
 use k8s_openapi::api::core::v1::{Event, Namespace, Pod};
-use kube::api::{DeleteParams, DynamicObject, ListParams, Patch, PatchParams};
-use kube::{Client, ResourceExt};
+use kube::api::{DeleteParams, DynamicObject, ListParams, Patch, PatchParams, PostParams};
+use kube::{Api, Client, ResourceExt};
 use serde_json::Value;
 use slimfaas_api::history::FunctionHistory;
 use slimfaas_api::queue::ChangedCount;
 use slimfaas_api::status::FunctionStatus;
-use slimfaas_kube_objects::api::Api;
 use slimfaas_kube_objects::client::RequestError;
+use slimfaas_kube_objects::collection::ApiExt as _;
 use slimfaas_kube_objects::decode::Decode;
 use slimfaas_kube_objects::pod::PodFacts;
 use slimfaas_model::status::ProtectionState;
@@ -142,7 +142,7 @@ impl Testbed {
     pub(super) async fn pods(&self, workload: &TestWorkload) -> StepResult<Vec<PodFacts>> {
         let api = Api::<Pod>::namespaced(self.client.clone(), &workload.namespace);
         let selection = ListParams::default().labels(&format!("app={}", workload.name));
-        let pods = self.send(api.list(&selection)).await?;
+        let pods = self.send(api.collection().list(&selection)).await?;
         Ok(pods.iter().filter_map(PodFacts::of).collect())
     }
 
@@ -156,7 +156,7 @@ impl Testbed {
         let selection = ListParams::default()
             .labels(AGENTS)
             .fields(&format!("spec.nodeName={node}"));
-        let pods = self.send(api.list(&selection)).await?;
+        let pods = self.send(api.collection().list(&selection)).await?;
 
         let agents = pods.iter().filter_map(PodFacts::of);
         agents
@@ -229,7 +229,7 @@ impl Testbed {
     async fn last_warning(&self, workload: &TestWorkload) -> Option<String> {
         let api = Api::<Event>::namespaced(self.client.clone(), &workload.namespace);
         let selection = ListParams::default().fields("type=Warning");
-        let warnings = self.send(api.list(&selection)).await.ok()?;
+        let warnings = self.send(api.collection().list(&selection)).await.ok()?;
 
         // The name of an Event starts with that of its object.
         warnings
@@ -261,7 +261,7 @@ impl Testbed {
     async fn request_deletions(&self) -> StepResult<usize> {
         let api = Api::<Namespace>::all(self.client.clone());
         let selection = ListParams::default().labels(&self.plan.selector());
-        let namespaces = self.send(api.list(&selection)).await?.items;
+        let namespaces = self.send(api.collection().list(&selection)).await?;
 
         let options = DeleteParams::default();
         let deletions = namespaces
@@ -307,7 +307,8 @@ impl Testbed {
 
     async fn create(&self, api: &Api<DynamicObject>, manifest: &Value) -> StepResult {
         let object = DynamicObject::from_value(manifest).expect("the test's manifests are valid");
-        self.send(api.create(&object)).await?;
+        self.send(api.create(&PostParams::default(), &object))
+            .await?;
         Ok(())
     }
 

@@ -14,10 +14,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
-use kube::Client;
-use kube::api::{Patch, PatchParams};
-use slimfaas_kube_objects::api::Api;
+use kube::api::{EvictParams, Patch, PatchParams};
+use kube::{Api, Client};
 use slimfaas_kube_objects::client::RequestError;
+use slimfaas_kube_objects::collection::written;
 use slimfaas_kube_objects::object::Uid;
 use slimfaas_kube_objects::pod::PodFacts;
 use slimfaas_kube_objects::pod_spec::resource_requests::ResizePatch;
@@ -233,10 +233,15 @@ async fn send(client: Client, pod: PodKey, action: PodAction) -> kube::Result<()
                 field_manager: Some(manager),
                 ..PatchParams::default()
             };
-            pods.patch_at(Some("resize"), &pod.name, &params, &Patch::Strategic(body))
-                .await?;
+            let patch = Patch::Strategic(body);
+            written(
+                pods.patch_subresource("resize", &pod.name, &params, &patch)
+                    .await,
+            )?;
         }
-        PodAction::Evict => pods.evict(&pod.name).await?,
+        PodAction::Evict => {
+            pods.evict(&pod.name, &EvictParams::default()).await?;
+        }
     }
     Ok(())
 }

@@ -13,8 +13,8 @@ use futures::FutureExt;
 use k8s_openapi::api::coordination::v1::{Lease as LeaseObject, LeaseSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta};
 use k8s_openapi::jiff::Timestamp;
-use kube::{Client, Error};
-use slimfaas_kube_objects::api::Api;
+use kube::api::PostParams;
+use kube::{Api, Client, Error};
 use slimfaas_kube_objects::client;
 use slimfaas_kube_objects::client::{CONFLICT, RequestError};
 use slimfaas_kube_objects::rbac::MissingPermissions;
@@ -228,17 +228,21 @@ impl Election {
 
         let response = if current.is_some() {
             timed(
-                self.api.replace(&candidate.lease, &held),
+                self.api
+                    .replace(&candidate.lease, &PostParams::default(), &held),
                 &mut self.duration,
             )
             .await
         } else {
-            timed(self.api.create(&held), &mut self.duration).await
+            timed(
+                self.api.create(&PostParams::default(), &held),
+                &mut self.duration,
+            )
+            .await
         };
 
         match response {
             Ok(written) => {
-                let written = written.decode().map_err(RequestError::Failed)?;
                 self.note(Some(&written));
                 self.written = Some(written);
                 self.held_until.send_replace(Some(term_end));
@@ -270,7 +274,9 @@ impl Election {
             && observe(&current, None, clock::now()).holder == self.candidate.name
         {
             let free = lease(&self.candidate, "", DURATION, Some(&current));
-            self.api.replace(name, &free).await?;
+            self.api
+                .replace(name, &PostParams::default(), &free)
+                .await?;
         }
         Ok(())
     }

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Container, Pod, PodSpec, Volume, VolumeMount};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
-use kube::Client;
 use kube::api::ListParams;
-use slimfaas_kube_objects::api::Api;
+use kube::{Api, Client};
+use slimfaas_kube_objects::collection::ApiExt as _;
 use slimfaas_model::resources::quantity;
 use tokio::time::{sleep, timeout};
 
@@ -58,8 +58,8 @@ async fn list_by_name(api: &Api<Pod>, name: &str, last_error: &mut String) -> Ve
     // The Role allows `list`, but not `get`.
     let by_name = ListParams::default().fields(&format!("metadata.name={name}"));
     loop {
-        match api.list(&by_name).await {
-            Ok(pods) => return pods.items,
+        match api.collection().list(&by_name).await {
+            Ok(pods) => return pods,
             Err(error) => *last_error = error.to_string(),
         }
         sleep(RETRY_AFTER).await;

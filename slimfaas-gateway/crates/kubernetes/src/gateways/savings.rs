@@ -3,10 +3,10 @@
 
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{ConfigMap, Service};
-use kube::Resource;
 use kube::api::{ListParams, Patch, PatchParams};
+use kube::{Api, Resource};
 use serde_json::json;
-use slimfaas_kube_objects::api::Api;
+use slimfaas_kube_objects::collection::ApiExt as _;
 use slimfaas_kube_objects::object::FIELD_MANAGER;
 
 use crate::uninstall_marker::GATEWAYS;
@@ -32,7 +32,7 @@ pub(crate) async fn store(
     // The StatefulSet cannot be the owner, because a change of the storage replaces it.
     let services = Api::<Service>::namespaced(client.clone(), namespace);
     let by_name = ListParams::default().fields(&format!("metadata.name={GATEWAYS}"));
-    let Some(service) = services.list(&by_name).await?.items.pop() else {
+    let Some(service) = services.collection().list(&by_name).await?.pop() else {
         return Ok(());
     };
 

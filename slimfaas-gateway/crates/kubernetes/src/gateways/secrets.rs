@@ -11,8 +11,8 @@ use std::time::Duration;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use kube::Error;
-use slimfaas_kube_objects::api::Api;
+use kube::api::PostParams;
+use kube::{Api, Error};
 use slimfaas_kube_objects::client::CONFLICT;
 use slimfaas_kube_objects::rbac::MissingPermissions;
 use slimfaas_platform::drain;
@@ -185,7 +185,7 @@ impl SharedSecret {
                 _ => (self.generate)(),
             };
             let object = secret.with_text(&text);
-            match api.create(&object).await {
+            match api.create(&PostParams::default(), &object).await {
                 Ok(_) => {
                     tracing::info!(secret = secret.name(), "created the Secret");
                     return Ok(text);

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use k8s_openapi::api::coordination::v1::Lease;
-use kube::{Error, ResourceExt};
-use slimfaas_kube_objects::api::Api;
+use kube::api::PostParams;
+use kube::{Api, Error, ResourceExt};
 use slimfaas_kube_objects::rbac::MissingPermissions;
 use slimfaas_model::net::peer::{DesiredNodes, RecordedStore, StoreRecord};
 use slimfaas_platform::drain;
@@ -99,9 +99,11 @@ impl StoreLease {
         annotations.insert(VOTERS.to_owned(), Vec::from_iter(record.voters).join(","));
 
         if lease.metadata.resource_version.is_some() {
-            self.api.replace(&self.name, &lease).await?;
+            self.api
+                .replace(&self.name, &PostParams::default(), &lease)
+                .await?;
         } else {
-            self.api.create(&lease).await?;
+            self.api.create(&PostParams::default(), &lease).await?;
         }
         Ok(())
     }

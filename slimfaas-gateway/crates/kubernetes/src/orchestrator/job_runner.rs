@@ -6,8 +6,8 @@ use std::time::Duration;
 use futures::stream::StreamExt;
 use k8s_openapi::api::batch::v1::{Job, JobSpec as KubeJobSpec};
 use k8s_openapi::api::core::v1::{Namespace, ObjectReference};
-use kube::api::{DeleteParams, PatchParams};
-use slimfaas_kube_objects::api::Api;
+use kube::Api;
+use kube::api::{DeleteParams, PatchParams, PostParams};
 use slimfaas_kube_objects::client::{
     BAD_REQUEST, CONFLICT, FORBIDDEN, NOT_FOUND, RequestError, UNPROCESSABLE, with_timeout,
 };
@@ -139,7 +139,7 @@ impl KubeOrchestrator {
 
         let job = object::run(run, template);
         let api = self.jobs_of(&run.name);
-        match with_timeout(api.create(&job)).await {
+        match with_timeout(api.create(&PostParams::default(), &job)).await {
             Ok(_) => Ok(()),
             Err(error) => self.handle_creation_error(&run.name, error),
         }

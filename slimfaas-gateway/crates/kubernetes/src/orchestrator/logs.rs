@@ -4,10 +4,10 @@ use bytes::Bytes;
 use futures::io::{AsyncRead, AsyncReadExt};
 use futures::stream;
 use k8s_openapi::api::core::v1::Pod;
-use kube::ResourceExt;
 use kube::api::{ListParams, LogParams};
-use slimfaas_kube_objects::api::Api;
+use kube::{Api, ResourceExt};
 use slimfaas_kube_objects::client::{BAD_REQUEST, NOT_FOUND, with_timeout};
+use slimfaas_kube_objects::collection::ApiExt as _;
 use slimfaas_model::function::FunctionId;
 use slimfaas_orchestrator::jobs::{JobError, RunName};
 use slimfaas_orchestrator::logs;
@@ -93,7 +93,7 @@ impl KubeOrchestrator {
     async fn latest_attempt(&self, pods: &Api<Pod>, run: &RunName) -> Result<String, JobError> {
         let of_run = ListParams::default().labels(&format!("{}={}", object::RUN_ID, run.id));
         let mut latest = None;
-        let attempts = pods.visit(of_run, |pod| {
+        let attempts = pods.collection().visit(of_run, |pod| {
             let attempt = (pod.creation_timestamp(), pod.name_any());
             latest = latest.take().max(Some(attempt));
         });

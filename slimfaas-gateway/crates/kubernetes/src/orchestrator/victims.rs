@@ -9,11 +9,12 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use k8s_openapi::api::core::v1::Pod;
+use kube::Api;
 use kube::api::Patch;
 use serde_json::json;
-use slimfaas_kube_objects::api::Api;
 use slimfaas_kube_objects::client;
 use slimfaas_kube_objects::client::NOT_FOUND;
+use slimfaas_kube_objects::collection::written;
 use slimfaas_kube_objects::pod::{DELETION_COST, PodFacts, Stage};
 use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_orchestrator::{RemovalOrder, ScaleError, Scaling};
@@ -93,8 +94,9 @@ impl KubeOrchestrator {
 
         // The status subresource accepts annotations too, but it also sets the pod's address, on
         // which agents base their redirects.
-        match client::with_timeout(api.patch(pod, &params, &patch)).await {
-            Ok(_) => Ok(()),
+        let write = async { written(api.patch(pod, &params, &patch).await) };
+        match client::with_timeout(write).await {
+            Ok(()) => Ok(()),
             Err(error) if error.code() == Some(NOT_FOUND) => Ok(()),
             Err(error) => Err(ScaleError::Refused(error.to_string())),
         }

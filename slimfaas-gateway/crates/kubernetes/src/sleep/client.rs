@@ -15,11 +15,11 @@ use kube::api::{
     ApiResource, DeleteParams, DynamicObject, ListParams, ObjectMeta, Patch, PatchParams,
     Preconditions,
 };
-use kube::{Client, ResourceExt};
+use kube::{Api, Client, ResourceExt};
 use serde_json::{Value, json};
-use slimfaas_kube_objects::api::Api;
 use slimfaas_kube_objects::bounds;
 use slimfaas_kube_objects::client::{CONFLICT, FORBIDDEN, NOT_FOUND, RequestError};
+use slimfaas_kube_objects::collection::{self, ApiExt as _};
 use slimfaas_kube_objects::kinds::{SleepKind, StopMethod};
 use slimfaas_kube_objects::object::{FIELD_MANAGER, PodOwner, SLEEP_FIELD_MANAGER};
 use slimfaas_kube_objects::pod::{PodFacts, Stage};
@@ -119,6 +119,7 @@ impl SleepClient {
         for (kind, mut records) in orphans.by_kind {
             let api = self.api(kind, namespace);
             let listed = api
+                .collection()
                 .visit(ListParams::default(), |live| {
                     if live.metadata.deletion_timestamp.is_none() {
                         records.remove(&FunctionId::new(namespace, &live.name_any()));
@@ -226,7 +227,7 @@ impl SleepClient {
         }));
 
         let api = self.api(object.kind, &object.id.namespace);
-        api.patch_at(Some("status"), &object.id.name, &patch_params(), &patch)
+        api.patch_status(&object.id.name, &patch_params(), &patch)
             .await?;
         self.start(object, 1, Overlap::Allowed).await
     }
@@ -298,18 +299,20 @@ impl SleepClient {
     ) -> Result<(), RequestError> {
         let live = self.confirm(object).await?;
         let resource = ApiResource::erase::<ReplicaSet>(&());
-        let api = Api::namespaced_with(self.client.clone(), &object.id.namespace, &resource);
+        let api: Api<DynamicObject> =
+            Api::namespaced_with(self.client.clone(), &object.id.namespace, &resource);
 
         let mut former = None;
-        api.visit(selected_by(&live), |set| {
-            let mut owners = set.owner_references().iter();
-            if owners.any(|owner| *owner.uid == *object.uid)
-                && TemplateHash::of_replica_set(&set.data) == Some(template)
-            {
-                former = set.metadata.name;
-            }
-        })
-        .await?;
+        api.collection()
+            .visit(selected_by(&live), |set| {
+                let mut owners = set.owner_references().iter();
+                if owners.any(|owner| *owner.uid == *object.uid)
+                    && TemplateHash::of_replica_set(&set.data) == Some(template)
+                {
+                    former = set.metadata.name;
+                }
+            })
+            .await?;
         let Some(name) = former else {
             tracing::warn!(function = %object.id, "cannot start the last working version; its ReplicaSet is gone");
             return Ok(());
@@ -318,13 +321,7 @@ impl SleepClient {
         // The Deployment's controller adds what else `maxSurge` allows. Beyond that, it would
         // multiply the replicas by their ratio to those during sleep.
         let patch = json_patch(&StopMethod::compare_and_scale(0, 1));
-        api.patch_at(
-            StopMethod::Scale.subresource(),
-            &name,
-            &patch_params(),
-            &patch,
-        )
-        .await?;
+        api.patch_scale(&name, &patch_params(), &patch).await?;
         tracing::info!(function = %object.id, "started the last working version");
         Ok(())
     }
@@ -339,12 +336,7 @@ impl SleepClient {
         let patch = json_patch(&StopMethod::compare_and_scale(object.replicas, to));
 
         self.api(object.kind, &object.id.namespace)
-            .patch_at(
-                StopMethod::Scale.subresource(),
-                &object.id.name,
-                params,
-                &patch,
-            )
+            .patch_scale(&object.id.name, params, &patch)
             .await?;
         Ok(())
     }
@@ -366,12 +358,16 @@ impl SleepClient {
             }
 
             let (params, patch) = scale_patch(object, &live, replicas);
-            match api
-                .patch_at(subresource, &object.id.name, &params, &patch)
-                .await
-            {
+            let name = &object.id.name;
+            let written = match subresource {
+                Some(subresource) => {
+                    api.patch_subresource(subresource, name, &params, &patch)
+                        .await
+                }
+                None => api.patch(name, &params, &patch).await,
+            };
+            match written {
                 Ok(patched) => {
-                    let patched = patched.decode()?;
                     // A default or a webhook has undone the change, as it would a repetition.
                     if patched.metadata.resource_version == live.metadata.resource_version {
                         let message = "the API server has accepted the patch, but changed nothing";
@@ -442,7 +438,7 @@ impl SleepClient {
         };
 
         let api = Api::<Pod>::namespaced(self.client.clone(), &pod.namespace);
-        match api.delete(&pod.name, &params).await {
+        match collection::written(api.delete(&pod.name, &params).await) {
             // The pod is gone, and another one may have its name.
             Err(kube::Error::Api(status)) if matches!(status.code, NOT_FOUND | CONFLICT) => Ok(()),
             result => Ok(result?),
@@ -491,9 +487,9 @@ impl SleepClient {
         let params = ListParams::default().fields(&format!("metadata.name={}", id.name));
         Ok(self
             .api(kind, &id.namespace)
+            .collection()
             .list(&params)
             .await?
-            .items
             .pop())
     }
 
@@ -508,17 +504,18 @@ impl SleepClient {
         let api = Api::<Pod>::namespaced(self.client.clone(), namespace);
 
         let mut pods = Vec::new();
-        api.visit(selected_by(live), |pod| {
-            // An outline may have lost its owner, and may still write to the workload's volume.
-            let is_outline = bounds::is_outline(&pod.metadata);
-            if let Some(pod) = PodFacts::of(&pod)
-                && (pod.owner == owner || (is_outline && pod.stage == Stage::Terminating))
-                && pod.stage != Stage::Ended
-            {
-                pods.push(pod);
-            }
-        })
-        .await?;
+        api.collection()
+            .visit(selected_by(live), |pod| {
+                // An outline may have lost its owner, and may still write to the workload's volume.
+                let is_outline = bounds::is_outline(&pod.metadata);
+                if let Some(pod) = PodFacts::of(&pod)
+                    && (pod.owner == owner || (is_outline && pod.stage == Stage::Terminating))
+                    && pod.stage != Stage::Ended
+                {
+                    pods.push(pod);
+                }
+            })
+            .await?;
         Ok(pods)
     }
 

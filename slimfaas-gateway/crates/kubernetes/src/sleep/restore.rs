@@ -18,11 +18,11 @@ use k8s_openapi::api::core::v1::{ConfigMap, Namespace, ObjectReference};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::api::{DeleteParams, ListParams, ObjectMeta, Patch};
 use kube::runtime::events::{Event, EventType, Recorder};
-use kube::{Client, ResourceExt};
+use kube::{Api, Client, ResourceExt};
 use serde_json::json;
 use slimfaas_config::Config;
-use slimfaas_kube_objects::api::Api;
 use slimfaas_kube_objects::client::{FORBIDDEN, NOT_FOUND, RequestError, with_timeout};
+use slimfaas_kube_objects::collection::ApiExt as _;
 use slimfaas_kube_objects::kinds::{self, SleepKind};
 use slimfaas_kube_objects::namespaces::NamespaceSelection;
 use slimfaas_kube_objects::services::slice;
@@ -113,9 +113,13 @@ pub async fn run_from_outside(
     // A hook may lack this permission, but a user who lacks it would miss all tenants.
     if config.namespace_label.is_some() {
         let namespaces = Api::<Namespace>::all(client.clone());
-        with_timeout(namespaces.list(&ListParams::default().limit(1)))
-            .await
-            .map_err(|error| RestoreError::of_request("list the namespaces", &error))?;
+        with_timeout(
+            namespaces
+                .collection()
+                .list(&ListParams::default().limit(1)),
+        )
+        .await
+        .map_err(|error| RestoreError::of_request("list the namespaces", &error))?;
     }
 
     let restored = if gateways.is_some() {
@@ -144,6 +148,7 @@ async fn has_records(client: &Client, gateway: &str) -> Result<bool, RestoreErro
     let mut is_found = false;
 
     Api::<ConfigMap>::all(client.clone())
+        .collection()
         .visit(params, |object| {
             if let Some(records) = NamespaceRecords::of(object) {
                 is_found |= records
@@ -167,25 +172,27 @@ async fn delete_slices(
     report: fn(&str),
 ) -> Result<(), RestoreError> {
     let served = NamespaceSelection::of(config);
-    let api = Api::<EndpointSlice>::all(client);
+    let api = Api::<EndpointSlice>::all(client.clone());
 
     let mut slices = Vec::new();
-    api.visit(ListParams::default().labels(slice::SELECTOR), |slice| {
-        let namespace: Arc<str> = slice.namespace().unwrap_or_default().into();
-        let owner = SliceOwner::of(&served, &namespace);
-        if owner.accepts(slice.owner_references()) {
-            slices.push((namespace, slice.name_any()));
-        }
-    })
-    .await
-    .map_err(|error| RestoreError::of_request("list the EndpointSlices", &error.into()))?;
+    api.collection()
+        .visit(ListParams::default().labels(slice::SELECTOR), |slice| {
+            let namespace: Arc<str> = slice.namespace().unwrap_or_default().into();
+            let owner = SliceOwner::of(&served, &namespace);
+            if owner.accepts(slice.owner_references()) {
+                slices.push((namespace, slice.name_any()));
+            }
+        })
+        .await
+        .map_err(|error| RestoreError::of_request("list the EndpointSlices", &error.into()))?;
 
     let params = DeleteParams::default();
     let mut outcome = Ok(());
     for (namespace, name) in slices {
+        let api = Api::<EndpointSlice>::namespaced(client.clone(), &namespace);
         let action = format!("delete the EndpointSlice {namespace}/{name}");
-        match with_timeout(api.within(&namespace).delete(&name, &params)).await {
-            Ok(()) => report(&action),
+        match with_timeout(api.delete(&name, &params)).await {
+            Ok(_deleted) => report(&action),
             Err(error) => outcome = Err(RestoreError::of_request(&action, &error)),
         }
     }
@@ -272,7 +279,7 @@ impl<'a> Restorer<'a> {
         let value = marker.map(|marker| json!(marker).to_string());
         let patch = Patch::Merge(json!({"metadata": {"annotations": {UNINSTALLING: value}}}));
 
-        match with_timeout(api.patch_at(Some("status"), GATEWAYS, &patch_params(), &patch)).await {
+        match with_timeout(api.patch_status(GATEWAYS, &patch_params(), &patch)).await {
             Err(error) if error.code() != Some(NOT_FOUND) => {
                 Err(RestoreError::of_request("annotate the gateways", &error))
             }
@@ -301,6 +308,7 @@ impl<'a> Restorer<'a> {
 
         let api = Api::<Namespace>::all(self.client.clone());
         let listed = api
+            .collection()
             .visit(ListParams::default(), |namespace| {
                 let name = namespace.name_any();
                 if may_sleep(&selection, &name, &namespace.metadata) {
@@ -327,7 +335,7 @@ impl<'a> Restorer<'a> {
         let api = Api::<ConfigMap>::all(self.client.clone());
         for name in [RECORDS, STATUS] {
             let params = ListParams::default().fields(&format!("metadata.name={name}"));
-            let list = api.visit(params, |object| {
+            let list = api.collection().visit(params, |object| {
                 found.extend(object.namespace().map(Arc::from))
             });
             // Tenants choose the size of this list, so its failure must not end the restore.
@@ -344,6 +352,7 @@ impl<'a> Restorer<'a> {
     async fn all_namespaces(&self) -> Result<NamespaceNames, RestoreError> {
         let mut all = NamespaceNames::new();
         Api::<Namespace>::all(self.client.clone())
+            .collection()
             .visit(ListParams::default(), |namespace| {
                 all.insert(namespace.name_any().into());
             })

@@ -4,10 +4,11 @@
 //! option that could disagree with it.
 
 use k8s_openapi::api::events::v1::Event;
-use kube::Client;
+use kube::api::PostParams;
+use kube::{Api, Client};
 use serde_json::json;
-use slimfaas_kube_objects::api::Api;
 use slimfaas_kube_objects::client::{CONFLICT, RequestError};
+use slimfaas_kube_objects::decode::Decode as _;
 use slimfaas_platform::clock;
 
 use crate::record_rules::SleepObject;
@@ -45,8 +46,10 @@ pub(super) async fn report(client: Client, object: &SleepObject, former: u32, li
         },
     });
 
+    let event = Event::from_value(&event).expect("the manifest is valid");
+
     let api = Api::<Event>::namespaced(client, &object.id.namespace);
-    let created = api.create(&event).await;
+    let created = api.create(&PostParams::default(), &event).await;
     if let Err(error) = created.map_err(RequestError::Failed)
         && error.code() != Some(CONFLICT)
     {

@@ -8,10 +8,9 @@ use std::time::Duration;
 
 use chrono::{DateTime, SubsecRound, Utc};
 use k8s_openapi::api::core::v1::ConfigMap;
-use kube::Client;
 use kube::api::{DeleteParams, Patch};
+use kube::{Api, Client};
 use serde_json::{Value, json};
-use slimfaas_kube_objects::api::Api;
 use slimfaas_kube_objects::client::{NOT_FOUND, RequestError};
 use slimfaas_kube_objects::object::{NAME_MAX, Uid};
 use slimfaas_kube_objects::wishes::{
@@ -438,8 +437,9 @@ pub(crate) async fn remove(client: &Client, gateway: &str, namespace: &str) -> k
     // The status goes last, so that the next leader continues after a crash.
     for name in [WISHES, STATUS] {
         match api.delete(name, &DeleteParams::default()).await {
+            Ok(_) => {}
             Err(kube::Error::Api(status)) if status.code == NOT_FOUND => {}
-            result => result?,
+            Err(error) => return Err(error),
         }
     }
     Ok(())

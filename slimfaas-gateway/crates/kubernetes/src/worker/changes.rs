@@ -9,13 +9,13 @@ use futures::stream::{BoxStream, StreamExt};
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::core::v1::{Event as ClusterEvent, Namespace};
 use kube::runtime::watcher;
-use kube::{Client, ResourceExt};
+use kube::{Api, Client, ResourceExt};
 use slimfaas_config::annotations::NamespaceAnnotations;
-use slimfaas_kube_objects::api::{Api, WatchEvents};
 use slimfaas_kube_objects::autoscalers::AutoscalerFacts;
 use slimfaas_kube_objects::bounds;
 use slimfaas_kube_objects::budgets::BudgetFacts;
 use slimfaas_kube_objects::client::RequestError;
+use slimfaas_kube_objects::collection::{Collection, WatchEvents};
 use slimfaas_kube_objects::destination_rule::{self, SubsetRule};
 use slimfaas_kube_objects::failure::StartEvent;
 use slimfaas_kube_objects::ingress::IngressFacts;
@@ -297,13 +297,13 @@ impl WatchedKind {
     ) -> ChangeStream {
         intake.follow_with(
             api,
-            move |api| self.events(api),
+            move |objects| self.events(objects),
             move |object| read(object).map(Box::new).map(change),
             move |notice| Change::Notice(self, notice),
         )
     }
 
-    fn events<K: Watchable>(self, api: Api<K>) -> WatchEvents<K> {
+    fn events<K: Watchable>(self, objects: Collection<K>) -> WatchEvents<K> {
         let config = match self {
             Self::Records => config().fields(&format!("metadata.name={RECORDS}")),
             Self::Wishes => config().fields(&format!("metadata.name={WISHES}")),
@@ -322,8 +322,8 @@ impl WatchedKind {
             _ => |_| false,
         };
 
-        stream::repeat(api)
-            .map(move |api| with_backoff(api.watch(config.clone()), permission))
+        stream::repeat(objects)
+            .map(move |objects| with_backoff(objects.watch(config.clone()), permission))
             .flat_map(move |events| until_error(events, needs_list))
             .boxed()
     }

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use kube::runtime::events::{Recorder, Reporter};
-use slimfaas_kube_objects::api::discarding_responses;
 use slimfaas_platform::drain;
 
 use crate::events::QueuedEvent;
@@ -17,7 +16,7 @@ pub(super) async fn run(kube: Arc<KubeOrchestrator>, mut end: drain::Watch) {
         controller: "slimfaas".to_owned(),
         instance: Some(kube.options.pod_name.clone()),
     };
-    let recorder = Recorder::new(discarding_responses(client), reporter);
+    let recorder = Recorder::new(client, reporter);
 
     loop {
         let QueuedEvent { about, event } = tokio::select! {

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use k8s_openapi::api::core::v1::{ConfigMap, Node, Pod};
-use kube::ResourceExt;
 use kube::api::{ApiResource, DynamicObject, ListParams};
+use kube::{Api, ResourceExt};
 use serde::Deserialize;
 use slimfaas_api::report::{DAYS_MAX, SavingsReport};
-use slimfaas_kube_objects::api::Api;
 use slimfaas_kube_objects::client::with_timeout;
+use slimfaas_kube_objects::collection::ApiExt as _;
 use slimfaas_kube_objects::pod::{PodFacts, Stage};
 use slimfaas_kube_objects::pod_spec::resource_requests;
 use slimfaas_kube_objects::wishes::{REPORT, STATUS};
@@ -94,12 +94,14 @@ async fn read_nodes(
 ) -> Result<Vec<NearlyEmptyNode>, RemoteError> {
     let mut loads = NodeLoads::default();
     Api::<Pod>::all(cluster.client())
+        .collection()
         .visit(ListParams::default(), |pod| loads.add(&pod, stopped))
         .await?;
 
     let mut nodes = Vec::new();
     let removable = ListParams::default().labels(REMOVABLE_NODES);
     Api::all_with(cluster.client(), &ApiResource::erase::<Node>(&()))
+        .collection()
         .visit(removable, |node| nodes.extend(loads.nearly_empty(&node)))
         .await?;
     Ok(nodes)

@@ -7,10 +7,10 @@ use futures::stream;
 use futures::stream::StreamExt;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::{DynamicObject, ListParams};
-use kube::{Client, ResourceExt};
+use kube::{Api, Client, ResourceExt};
 use serde_json::json;
-use slimfaas_kube_objects::api::Api;
 use slimfaas_kube_objects::client::{NOT_FOUND, RequestError, with_timeout};
+use slimfaas_kube_objects::collection::ApiExt as _;
 use slimfaas_kube_objects::decode::Decode;
 use slimfaas_kube_objects::kinds::SleepKind;
 use slimfaas_kube_objects::workload::Workload;
@@ -113,6 +113,7 @@ impl<'a> RestorePass<'a> {
 
         // After a failure, more workloads wait for their old pods, which only costs time.
         let _ = api
+            .collection()
             .visit(ListParams::default(), |object| {
                 if let Some(claim) = ClaimFacts::of(&object) {
                     self.claims.insert(claim);
@@ -131,8 +132,9 @@ impl<'a> RestorePass<'a> {
         }
 
         let namespace = &records.namespace;
-        let api = Api::namespaced_with(self.client.clone(), namespace, &kind.api_resource());
-        let list = api.visit(ListParams::default(), |object| {
+        let api: Api<DynamicObject> =
+            Api::namespaced_with(self.client.clone(), namespace, &kind.api_resource());
+        let list = api.collection().visit(ListParams::default(), |object| {
             let id = FunctionId::new(namespace, &object.name_any());
             if object.metadata.deletion_timestamp.is_some() {
                 return;

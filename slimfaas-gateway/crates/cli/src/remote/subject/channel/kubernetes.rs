@@ -7,10 +7,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use chrono::{DateTime, Utc};
 use k8s_openapi::api::core::v1::ConfigMap;
+use kube::Api;
 use kube::api::{Patch, PatchParams};
 use serde_json::{Value, json};
 use slimfaas_api::group::{GroupSummary, MemberOverview, SleepAccepted};
-use slimfaas_kube_objects::api::Api;
 use slimfaas_kube_objects::client::{FORBIDDEN, NOT_FOUND, with_timeout};
 use slimfaas_kube_objects::wishes::{
     NOT_EVALUABLE, REJECTED, STATUS, UPDATED, VALID_UNTIL, WISHES, outcome_in,

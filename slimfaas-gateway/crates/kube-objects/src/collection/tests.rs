@@ -1,8 +1,9 @@
 use std::convert::Infallible;
 
-use k8s_openapi::api::core::v1::ConfigMap;
-use kube::ResourceExt;
+use k8s_openapi::api::core::v1::{ConfigMap, Pod};
+use kube::api::{Patch, PatchParams};
 use kube::client::Body;
+use kube::{Client, ResourceExt};
 use serde_json::{Value, json};
 
 use super::*;
@@ -20,7 +21,7 @@ fn scripted(script: Vec<(&'static str, u16, String)>) -> Client {
         let response = response.body(Body::from(body.into_bytes())).unwrap();
         std::future::ready(Ok::<_, Infallible>(response))
     });
-    Client::new(server, "default")
+    bounded(Client::new(server, "default"))
 }
 
 fn pod(version: u32) -> Value {
@@ -50,14 +51,17 @@ async fn check(client: Client, config: watcher::Config, expected: &str) {
         };
         format!("{verb} {form}{}", pod.resource_version().unwrap())
     };
-    let events = Api::all(client).watch(config).map(|event| match event {
-        Ok(Event::Init) => "init".to_owned(),
-        Ok(Event::InitApply(pod)) => describe("list", pod),
-        Ok(Event::InitDone) => "done".to_owned(),
-        Ok(Event::Apply(pod)) => describe("apply", pod),
-        Ok(Event::Delete(pod)) => describe("delete", pod),
-        Err(_) => "error".to_owned(),
-    });
+    let events = Api::all(client)
+        .collection()
+        .watch(config)
+        .map(|event| match event {
+            Ok(Event::Init) => "init".to_owned(),
+            Ok(Event::InitApply(pod)) => describe("list", pod),
+            Ok(Event::InitDone) => "done".to_owned(),
+            Ok(Event::Apply(pod)) => describe("apply", pod),
+            Ok(Event::Delete(pod)) => describe("delete", pod),
+            Err(_) => "error".to_owned(),
+        });
 
     let found: Vec<_> = events.take(expected.split(", ").count()).collect().await;
     assert_eq!(found.join(", "), expected);
@@ -77,6 +81,18 @@ async fn no_object_fails_a_list_or_a_watch() {
     let expected = "init, list outline 1, list outline 2, list 3, done, apply outline 11, \
                     delete outline 12";
     check(client, watcher::Config::default(), expected).await;
+}
+
+#[tokio::test]
+async fn a_listed_object_has_all_its_fields() {
+    let mut listed = pod(1);
+    listed["spec"] = json!({"containers": [], "affinity": {"nodeAffinity": {}}});
+    let client = scripted(vec![("/pods", 200, page(&[listed], ""))]);
+
+    let pods = Api::<Pod>::all(client).collection();
+    let pods = pods.list(&ListParams::default()).await.unwrap();
+
+    assert!(pods[0].spec.as_ref().unwrap().affinity.is_some());
 }
 
 #[tokio::test]
@@ -135,11 +151,9 @@ async fn a_write_of_a_huge_object_succeeds_but_a_read_fails() {
     let api = Api::<Pod>::namespaced(scripted(vec![response; 2]), "shop");
 
     let patch = Patch::Merge(json!({}));
-    assert!(
-        api.patch("web", &PatchParams::default(), &patch)
-            .await
-            .is_ok()
-    );
+    let patched = api.patch("web", &PatchParams::default(), &patch).await;
+    assert!(is_outline(&patched.unwrap().metadata));
+
     let error = api.get_opt("web").await.unwrap_err();
     assert!(error.to_string().contains("too large"), "{error}");
 }
@@ -158,7 +172,7 @@ async fn reads_a_full_config_map() {
 #[tokio::test]
 async fn a_huge_error_keeps_its_code() {
     let status = json!({"code": 422, "message": "x".repeat(1 << 20)});
-    let client = discarding_responses(scripted(vec![("/web", 422, status.to_string())]));
+    let client = scripted(vec![("/web", 422, status.to_string())]);
 
     let Err(kube::Error::Api(status)) = Api::<Pod>::namespaced(client, "shop").get("web").await
     else {
@@ -176,6 +190,7 @@ async fn other_tasks_run_during_a_list_that_is_always_readable() {
     let mut probe = None;
     let visit = |_: Pod| _ = probe.get_or_insert_with(|| tokio::spawn(async {}));
     Api::all(client)
+        .collection()
         .visit(ListParams::default(), visit)
         .await
         .unwrap();

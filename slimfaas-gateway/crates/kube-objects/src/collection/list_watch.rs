@@ -1,22 +1,20 @@
-//! Lists and watches objects, with the events and errors of kube's watcher. That one buffers each
-//! page and each event whole, so a tenant would choose its memory.
+//! Lists and watches objects, with the events and errors of kube's watcher. Nothing here is generic,
+//! so it is compiled once.
 
 use std::error::Error as StdError;
-use std::sync::Arc;
 use std::time::Duration;
 use std::{io, iter};
 
 use futures::stream::{self, BoxStream, StreamExt};
-use kube::ResourceExt;
 use kube::api::{ListParams, PartialObjectMeta, WatchParams};
-use kube::core::{DynamicObject, Status};
+use kube::core::{DynamicObject, Request, Status};
 use kube::runtime::watcher::{self, Error, Event, InitialListStrategy};
+use kube::{Client, ResourceExt};
 use serde::Deserialize;
 
 use super::WatchEvents;
-use super::collection::Collection;
 use super::response::{ApiResponse, incomplete};
-use crate::bounds::scanner::{BoundedObject, ResponsePart};
+use crate::bounds::scanner::{BoundedObject, ResponsePart, ResponseShape};
 use crate::decode::Decode;
 
 /// Time after which the API server ends a watch.
@@ -27,6 +25,41 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(WATCH_SECONDS as u64 + 5);
 const GONE: u16 = 410;
 /// The annotation of the bookmark that ends a streaming list.
 const INITIAL_EVENTS_END: &str = "k8s.io/initial-events-end";
+
+/// The address of a collection.
+#[derive(Clone)]
+pub(super) struct ListSource {
+    pub(super) client: Client,
+    pub(super) path: String,
+    /// Only the metadata of the objects is requested.
+    pub(super) is_metadata_only: bool,
+}
+
+impl ListSource {
+    async fn open_list(&self, params: &ListParams) -> kube::Result<ApiResponse> {
+        let requests = Request::new(&self.path);
+        let request = if self.is_metadata_only {
+            requests.list_metadata(params)
+        } else {
+            requests.list(params)
+        };
+
+        let request = request.map_err(kube::Error::BuildRequest)?;
+        ApiResponse::open(&self.client, request, ResponseShape::List).await
+    }
+
+    async fn open_watch(&self, params: &WatchParams, version: &str) -> kube::Result<ApiResponse> {
+        let requests = Request::new(&self.path);
+        let request = if self.is_metadata_only {
+            requests.watch_metadata(params, version)
+        } else {
+            requests.watch(params, version)
+        };
+
+        let request = request.map_err(kube::Error::BuildRequest)?;
+        ApiResponse::open(&self.client, request, ResponseShape::Events).await
+    }
+}
 
 /// The fields of a list or an event that the protocol needs.
 #[derive(Default, Deserialize)]
@@ -61,10 +94,10 @@ impl ProtocolFields {
 
 /// Returns the objects of all pages of a list. The stream ends after an error.
 pub(super) fn list(
-    collection: Arc<Collection>,
+    source: ListSource,
     params: ListParams,
 ) -> BoxStream<'static, kube::Result<BoundedObject>> {
-    let list = PagedList::new(collection, params);
+    let list = PagedList::new(source, params);
     stream::try_unfold(list, |mut list| async move {
         Ok(list.next().await?.map(|object| (object, list)))
     })
@@ -72,12 +105,9 @@ pub(super) fn list(
 }
 
 /// Lists the objects, and then watches them. The stream continues after errors.
-pub(super) fn watch(
-    collection: Arc<Collection>,
-    config: watcher::Config,
-) -> WatchEvents<BoundedObject> {
+pub(super) fn watch(source: ListSource, config: watcher::Config) -> WatchEvents<BoundedObject> {
     let watch = ListWatch {
-        collection,
+        source,
         config,
         phase: WatchPhase::Unlisted,
     };
@@ -92,7 +122,7 @@ pub(super) fn watch(
 }
 
 struct PagedList {
-    collection: Arc<Collection>,
+    source: ListSource,
     params: ListParams,
     page: Option<ApiResponse>,
     /// The resource version of the list, once it is complete.
@@ -100,9 +130,9 @@ struct PagedList {
 }
 
 impl PagedList {
-    fn new(collection: Arc<Collection>, params: ListParams) -> Self {
+    fn new(source: ListSource, params: ListParams) -> Self {
         Self {
-            collection,
+            source,
             params,
             page: None,
             version: None,
@@ -113,7 +143,7 @@ impl PagedList {
         while self.version.is_none() {
             let mut page = match self.page.take() {
                 Some(page) => page,
-                None => self.collection.open_list(&self.params).await?,
+                None => self.source.open_list(&self.params).await?,
             };
             let position = match page.next_part().await?.ok_or_else(incomplete)? {
                 ResponsePart::Object(object) => {
@@ -135,7 +165,7 @@ impl PagedList {
 }
 
 struct ListWatch {
-    collection: Arc<Collection>,
+    source: ListSource,
     config: watcher::Config,
     phase: WatchPhase,
 }
@@ -191,10 +221,7 @@ impl ListWatch {
             limit: self.config.page_size,
             ..ListParams::default()
         };
-        WatchPhase::Listing(Box::new(PagedList::new(
-            Arc::clone(&self.collection),
-            params,
-        )))
+        WatchPhase::Listing(Box::new(PagedList::new(self.source.clone(), params)))
     }
 
     /// Opens a watch from a `version`, or else a streaming list.
@@ -207,7 +234,7 @@ impl ListWatch {
             send_initial_events: version.is_none(),
         };
         let opened = self
-            .collection
+            .source
             .open_watch(&params, version.as_deref().unwrap_or("0"));
         let response = opened.await.map_err(Error::WatchStartFailed)?;
         Ok(WatchPhase::Watching(Box::new(response), version))

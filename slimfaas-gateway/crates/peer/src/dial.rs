@@ -15,13 +15,12 @@ use slimfaas_platform::{clock, net};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use crate::handshake::{self, HandshakeError, Negotiated, Versions};
+use crate::handshake::{self, HandshakeError, PeerStream, Versions};
 use crate::key::{Keys, PeerKey};
 use crate::limits::{BACKOFF_MIN, CALLS_MAX, CURRENT_KEY_AFTER, HANDSHAKE_TIMEOUT, IDLE_MAX};
 use crate::link::{LinkState, PeerLink};
 use crate::service::NotDone;
 use crate::stats::PeerStats;
-use crate::stream::EncryptedStream;
 use crate::wire::{self, ConnectionError};
 
 /// State shared by all links of a gateway.
@@ -37,13 +36,13 @@ impl Dialer {
     /// Connects, and runs the connection until it ends.
     pub(crate) async fn run(mut self, link: Arc<PeerLink>) {
         let peer = link.address;
-        let (stream, negotiated) = match self.connect(&link).await {
+        let (stream, key) = match self.connect(&link).await {
             Ok(connected) => connected,
             Err(error) => return self.record_failure(&link, &error),
         };
         tracing::debug!(%peer, "connected to peer");
 
-        match self.run_connection(&link, stream, negotiated).await {
+        match self.run_connection(&link, stream, &key).await {
             Ok(()) => tracing::debug!(%peer, "closed connection to peer"),
             Err(reason) => tracing::info!(%peer, %reason, "lost connection to peer"),
         }
@@ -84,10 +83,7 @@ impl Dialer {
     }
 
     /// Tries the keys in order, since the peer may not have the current one yet.
-    async fn connect(
-        &mut self,
-        link: &PeerLink,
-    ) -> Result<(net::TcpStream, Negotiated), HandshakeError> {
+    async fn connect(&mut self, link: &PeerLink) -> Result<(PeerStream, PeerKey), HandshakeError> {
         let keys = Arc::clone(&self.keys.borrow_and_update());
 
         let mut rejected = HandshakeError::NoKey;
@@ -105,23 +101,23 @@ impl Dialer {
         &self,
         link: &PeerLink,
         key: &PeerKey,
-    ) -> Result<(net::TcpStream, Negotiated), HandshakeError> {
-        let mut stream = net::connect(&Address::Socket(link.address), HANDSHAKE_TIMEOUT).await?;
-        let negotiated = handshake::initiate(&mut stream, key, &self.name, self.versions).await?;
-        Ok((stream, negotiated))
+    ) -> Result<(PeerStream, PeerKey), HandshakeError> {
+        let socket = net::connect(&Address::Socket(link.address), HANDSHAKE_TIMEOUT).await?;
+        let stream =
+            handshake::initiate(socket, key, &self.name, self.versions, &self.stats).await?;
+        Ok((stream, key.clone()))
     }
 
     /// Runs HTTP/2 on an authenticated connection until it ends.
     async fn run_connection(
         &mut self,
         link: &PeerLink,
-        stream: net::TcpStream,
-        negotiated: Negotiated,
+        stream: PeerStream,
+        key: &PeerKey,
     ) -> Result<(), ConnectionError> {
         let stats = Arc::clone(&self.stats);
         let _connection_gauge = InProgress::count(&stats.outgoing);
 
-        let stream = EncryptedStream::new(stream, negotiated.session, &stats);
         let mut builder = wire::configured!(Builder::new());
         let (sender, mut connection) = builder
             .enable_push(false)
@@ -131,7 +127,7 @@ impl Dialer {
         link.open(sender);
 
         let pings = connection.ping_pong().expect("taken once");
-        let retirement = self.retire_when_stale(link, &negotiated.key);
+        let retirement = self.retire_when_stale(link, key);
         // This task wakes for every call; `FuturesUnordered` polls the two watchers only when they
         // were woken themselves. `retirement` never resolves, so any output is a keep-alive error.
         let mut watchers = FuturesUnordered::from_iter([

@@ -11,10 +11,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use ring::digest::{Context, SHA256};
+use ring::rand::SystemRandom;
 use slimfaas_platform::workers;
 use tokio::sync::watch;
-
-use crate::noise;
 
 /// Minimum length of a key, against guessing; `openssl rand -base64 32` makes 44 characters.
 const CHARACTERS_MIN: usize = 32;
@@ -30,7 +30,23 @@ pub(crate) const RELOAD_PERIOD: Duration = Duration::from_secs(5);
 
 /// Generates a random key, as a line of a key file.
 pub fn generate() -> String {
-    slimfaas_model::codec::hex(&noise::secret::<32>())
+    slimfaas_model::codec::hex(&secret())
+}
+
+fn secret() -> [u8; 32] {
+    let random = ring::rand::generate(&SystemRandom::new());
+    random.expect("the kernel provides random bytes").expose()
+}
+
+/// Hashes `data` for one `purpose`.
+pub(crate) fn digest(purpose: &[u8], data: &[u8]) -> [u8; 32] {
+    let mut hash = Context::new(&SHA256);
+    hash.update(purpose);
+    hash.update(data);
+    hash.finish()
+        .as_ref()
+        .try_into()
+        .expect("SHA-256 has 32 bytes")
 }
 
 /// A pre-shared key; its `Debug` output is redacted.
@@ -103,8 +119,7 @@ impl Keys {
             if line.chars().count() < CHARACTERS_MIN {
                 return Err(KeyError::TooShort(index + 1));
             }
-            let digest = noise::digest(&[b"slimfaas peer key\n", line.as_bytes()]);
-            keys.push(PeerKey(digest));
+            keys.push(PeerKey(digest(b"slimfaas peer key\n", line.as_bytes())));
         }
 
         if keys.is_empty() {
@@ -116,7 +131,7 @@ impl Keys {
 
     /// Generates one random key, for peers within a single process.
     pub fn random() -> Self {
-        Self(vec![PeerKey(noise::secret())])
+        Self(vec![PeerKey(secret())])
     }
 
     /// The key for outgoing connections.

@@ -1,10 +1,9 @@
 //! Encrypted RPC between gateways.
 //!
-//! Calls are HTTP/2 requests (`wire`) on an encrypted `stream`. A gateway opens two connections to
+//! Calls are HTTP/2 requests (`wire`) over TLS. A gateway opens two connections to
 //! each peer that it calls: one for small calls, and one for bulk transfers. Peers authenticate
-//! with a shared key (`noise`, `handshake`). Requests go to the service that is registered for
-//! their [`CallKind`]. Unauthenticated connections get no reply, and `limits` bounds the memory of
-//! every connection.
+//! with a shared key (`handshake`). Requests go to the service that is registered for
+//! their [`CallKind`]. `limits` bounds the memory of every connection.
 //!
 //! Start with [`PeerNetwork`] and `service`. Then follow an outgoing call through `client`, `link`
 //! and `dial`, and an incoming one through `server` and `serving`.
@@ -16,12 +15,10 @@ mod handshake;
 pub mod key;
 mod limits;
 mod link;
-mod noise;
 mod server;
 mod service;
 mod serving;
 pub mod stats;
-mod stream;
 mod wire;
 
 use std::collections::BTreeSet;

@@ -51,7 +51,7 @@ pub(crate) const CURRENT_KEY_AFTER: Duration = Duration::from_secs(10);
 pub(crate) const UNSENT_BYTES: u32 = 128 << 10;
 pub(crate) const UNREAD_BYTES: usize = 200 << 10;
 
-/// The largest HTTP/2 frame. With its header and a few small frames it fills one record.
+/// The largest HTTP/2 frame. With its header and a few small frames it fills four TLS records.
 pub(crate) const FRAME_BYTES_MAX: u32 = 63 << 10;
 
 /// The bytes that a call takes of [`BULK_BYTES_MAX`]: none if it is small. Both ends count the

@@ -1,7 +1,6 @@
 //! Accepts connections from peers and authenticates them.
 
 use std::collections::VecDeque;
-use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -21,12 +20,11 @@ use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 
-use crate::handshake::{self, HandshakeError, Versions};
+use crate::handshake::{self, AuthenticatedPeer, HandshakeError, Versions};
 use crate::key::{Keys, PeerKey};
 use crate::limits::{CONNECTIONS_MAX, HANDSHAKE_TIMEOUT, PENDING_MAX, REVOKED_GRACE};
 use crate::serving::{IncomingCalls, Services};
 use crate::stats::PeerStats;
-use crate::stream::EncryptedStream;
 use crate::wire::{self, ConnectionError};
 
 /// Delay after a failed accept, for example when file descriptors have run out.
@@ -43,12 +41,6 @@ pub(crate) struct PeerServer {
     pub(crate) stats: Arc<PeerStats>,
     /// Time at which a rejected connection was last logged.
     pub(crate) last_warning: Arc<Mutex<Option<Instant>>>,
-}
-
-struct AuthenticatedPeer {
-    stream: EncryptedStream,
-    key: PeerKey,
-    caller: Arc<str>,
 }
 
 /// The connections that are not authenticated yet.
@@ -135,22 +127,10 @@ impl PeerServer {
         None
     }
 
-    async fn handshake(&self, mut stream: TcpStream) -> Result<AuthenticatedPeer, HandshakeError> {
+    async fn handshake(&self, stream: TcpStream) -> Result<AuthenticatedPeer, HandshakeError> {
         stream.set_nodelay(true)?;
         let keys = Arc::clone(&self.keys.borrow());
-        let negotiated = handshake::respond(&mut stream, &keys, self.versions).await?;
-
-        // The first message can be replayed, so only a valid record proves that the peer has the
-        // key.
-        let mut stream = EncryptedStream::new(stream, negotiated.session, &self.stats);
-        match poll_fn(|cx| stream.poll_record(cx)).await {
-            Ok(true) => Ok(AuthenticatedPeer {
-                stream,
-                key: negotiated.key,
-                caller: negotiated.caller,
-            }),
-            Ok(false) | Err(_) => Err(HandshakeError::Unauthenticated),
-        }
+        handshake::respond(stream, &keys, self.versions, &self.stats).await
     }
 
     async fn serve(self, peer: AuthenticatedPeer, drain: drain::Watch) {

@@ -10,26 +10,19 @@ use bytes::Bytes;
 use h2::SendStream;
 use h2::client::{ResponseFuture, SendRequest};
 use http::StatusCode;
-use slimfaas_model::codec::Codec as _;
 use slimfaas_platform::clock;
 use slimfaas_platform::net::TcpStream;
 use tokio::io::AsyncReadExt as _;
 use tokio::io::AsyncWriteExt as _;
 
 use self::paused::{without_timers, yield_until};
-use super::handshake::{HandshakeError, Negotiated};
+use super::handshake::PeerStream;
 use super::limits::{
     BULK_BYTES_MAX, CALLS_MAX, CONNECTIONS_MAX, IDLE_MAX, PING_PERIOD, PING_TIMEOUT, bulk_bytes,
 };
-use super::noise::Handshake;
-use super::stream::EncryptedStream;
 use super::*;
 
-/// The protocol before HTTP/2.
-const FIRST: Versions = Versions {
-    newest: 1,
-    oldest: 1,
-};
+const FIRST: Versions = &["slimfaas-peer/1"];
 
 /// Deadline of calls and waits; only failing tests reach it.
 const TIMEOUT: Duration = Duration::from_secs(45);
@@ -120,17 +113,17 @@ fn gateway(versions: Versions) -> Running {
     }
 }
 
-async fn dial(address: SocketAddr) -> EncryptedStream {
-    let mut stream = TcpStream::connect(address).await.unwrap();
-    let Negotiated { session, .. } =
-        handshake::initiate(&mut stream, keys().current().unwrap(), "raw", VERSIONS)
-            .await
-            .unwrap();
-    EncryptedStream::new(stream, session, &Arc::default())
+async fn dial(address: SocketAddr) -> PeerStream {
+    let socket = TcpStream::connect(address).await.unwrap();
+    let keys = keys();
+    let key = keys.current().unwrap();
+    handshake::initiate(socket, key, "raw", VERSIONS, &Arc::default())
+        .await
+        .unwrap()
 }
 
 /// Opens a connection that sends the preface of HTTP/2, and nothing after it.
-async fn dial_silently(address: SocketAddr) -> EncryptedStream {
+async fn dial_silently(address: SocketAddr) -> PeerStream {
     let mut stream = dial(address).await;
     stream
         .write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0")
@@ -153,62 +146,17 @@ async fn version_mismatch_is_reported_on_both_ends() {
     let old = gateway(FIRST);
     let new = gateway(VERSIONS);
 
-    for (from, to, ours, theirs) in [(&old, &new, 1, 4), (&new, &old, 4, 1)] {
+    for (from, to) in [(&old, &new), (&new, &old)] {
         let refused = from.call(to.address, CallKind::Raft).await;
 
-        let why = format!(
-            "the peer speaks version {theirs} and this gateway version {ours} of the peer \
-             protocol; update the older one"
-        );
+        let why = "the peer speaks another version of the peer protocol; update the older gateway";
         assert_eq!(
             refused,
             Err(CallError::NotDone(NotDone::Unreachable(why.into())))
         );
-        assert_eq!(to.stats.handshakes_failed_incoming(), 1);
+        let is_counted = || to.stats.handshakes_failed_incoming() == 1;
+        until("the responder has counted the failure", is_counted).await;
     }
-
-    let mut stream = TcpStream::connect(new.address).await.unwrap();
-    let refused = handshake::initiate(&mut stream, keys().current().unwrap(), "raw", FIRST).await;
-    assert!(matches!(
-        refused,
-        Err(HandshakeError::Version {
-            ours: FIRST,
-            theirs: VERSIONS
-        })
-    ));
-}
-
-#[tokio::test]
-async fn replayed_first_message_does_not_authenticate() {
-    let gateway = gateway(VERSIONS);
-    let hello = (VERSIONS, "x".to_owned()).to_row();
-    let (_, first) = Handshake::initiate(keys().current().unwrap().bytes(), &hello);
-
-    let mut stream = TcpStream::connect(gateway.address).await.unwrap();
-    let framed = [
-        &u16::try_from(first.len()).unwrap().to_be_bytes()[..],
-        &first,
-    ]
-    .concat();
-    stream.write_all(&framed).await.unwrap();
-    // A complete record, made without the session's secrets.
-    stream
-        .write_all(&[&[0, 40][..], &[9; 40]].concat())
-        .await
-        .unwrap();
-
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).await.ok();
-    assert_eq!(
-        answer.len(),
-        2 + 48 + 2,
-        "only the second message, which is useless without the secrets"
-    );
-    assert_eq!(gateway.stats.incoming(), 0);
-    until("it is counted", || {
-        gateway.stats.handshakes_failed_incoming() == 1
-    })
-    .await;
 }
 
 #[tokio::test]
@@ -313,11 +261,11 @@ async fn calls_to_a_silent_peer_have_an_unknown_outcome() {
 
     let mut mute = JoinSet::new();
     mute.spawn(async move {
-        let (mut stream, _) = listener.accept().await.unwrap();
-        handshake::respond(&mut stream, &keys(), VERSIONS)
+        let (socket, _) = listener.accept().await.unwrap();
+        let mut peer = handshake::respond(socket, &keys(), VERSIONS, &Arc::default())
             .await
             .unwrap();
-        stream.read_to_end(&mut Vec::new()).await.ok();
+        peer.stream.read_to_end(&mut Vec::new()).await.ok();
     });
 
     let began = clock::now();

@@ -52,8 +52,13 @@ async fn answer(to: &Running, bytes: &[u8]) -> Vec<u8> {
     answer
 }
 
+fn is_at_most_an_alert(answer: &[u8]) -> bool {
+    const ALERT: u8 = 21;
+    matches!(answer, [] | [ALERT, _, _, 0, 2, _, _])
+}
+
 #[tokio::test]
-async fn unauthenticated_connections_get_no_reply_and_are_closed() {
+async fn unauthenticated_connections_get_at_most_an_alert_and_are_closed() {
     let gateway = echo("node", KEY);
     for bytes in [
         &b"GET / HTTP/1.1\r\n\r\n"[..],
@@ -63,13 +68,17 @@ async fn unauthenticated_connections_get_no_reply_and_are_closed() {
         b"",
         &[0xff, 0xff, 1],
     ] {
-        assert_eq!(answer(&gateway, bytes).await, b"", "{bytes:?}");
+        assert!(
+            is_at_most_an_alert(&answer(&gateway, bytes).await),
+            "{bytes:?}"
+        );
     }
 
-    // A complete first message, made without the key, is rejected without waiting for the handshake
-    // timeout.
-    let forged = [&[0, 60][..], &[9; 60]].concat();
-    assert_eq!(without_timers(answer(&gateway, &forged)).await, b"");
+    // A complete record that is no ClientHello is rejected without waiting for the handshake timeout.
+    let forged = [&[22, 3, 1, 0, 60, 1, 0, 0, 56][..], &[9; 56]].concat();
+    assert!(is_at_most_an_alert(
+        &without_timers(answer(&gateway, &forged)).await
+    ));
 
     let other = echo("other", KEY);
     assert_eq!(

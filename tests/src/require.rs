@@ -5,8 +5,6 @@ use std::io::Write;
 
 /// Suites that must not skip: `all`, or a comma-separated list.
 const REQUIRE: &str = "SLIMFAAS_REQUIRE";
-/// Names the file from which `cargo xtask test` reads the skipped tests for its summary.
-const SKIP_LOG: &str = "SLIMFAAS_SKIP_LOG";
 
 /// Reports that the test `name` of `suite` is skipped. `reason` should say how to fix that.
 ///
@@ -21,15 +19,8 @@ pub fn skip_or_fail(suite: &str, name: &str, reason: impl Display) {
         "{suite}/{name} is required, but cannot run: {reason}"
     );
 
-    let line = format!("{suite}/{name}: {reason}").replace('\n', " ") + "\n";
     // A closed stderr is no reason to fail.
-    let _ = write!(std::io::stderr().lock(), "SKIP {line}");
-
-    if let Some(log) = std::env::var_os(SKIP_LOG) {
-        let file = std::fs::File::options().append(true).open(log);
-        file.and_then(|mut file| file.write_all(line.as_bytes()))
-            .expect("the log of skipped tests is writable");
-    }
+    let _ = writeln!(std::io::stderr().lock(), "SKIP {suite}/{name}: {reason}");
 }
 
 fn requires(list: &str, suite: &str) -> bool {

@@ -36,7 +36,7 @@ enum XtaskCommand {
     Test(test::TestOptions),
     /// Run rustfmt, tidy, cargo-deny, clippy and rustdoc, and check the book and the workflows
     Lint,
-    /// Check pure modules, import cycles, shared fields, file layout and the names in ARCHITECTURE.md
+    /// Check pure modules, import cycles, undeclared modules and the names in ARCHITECTURE.md
     Tidy,
     /// Simulate clusters with fault injection, one for each seed
     #[command(disable_help_flag = true)]

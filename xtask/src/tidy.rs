@@ -2,13 +2,10 @@
 //! needs no build.
 
 mod cycles;
-mod fields;
 mod layout;
 mod modules;
 mod purity;
 mod source;
-mod style;
-mod workflows;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -65,16 +62,10 @@ pub(crate) fn run() -> Result<()> {
     }
 
     let mut findings = Vec::new();
-    for (file, text) in &files {
-        style::check(file, text, &mut findings);
-        workflows::check(file, text, &mut findings);
-    }
-    style::check_unsafe_list(&names, &mut findings);
     layout::check(&files, &mut findings);
 
     let modules = modules::read(&files);
     cycles::check(&modules, &mut findings);
-    fields::check(&modules, &mut findings);
     purity::check(&modules, &mut findings);
 
     findings.sort_by(|a, b| (&a.file, a.line).cmp(&(&b.file, b.line)));

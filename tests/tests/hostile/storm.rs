@@ -26,7 +26,7 @@ use super::connections::{self, ATTACKER, http2};
 
 /// Environment variable with the duration of each storm, in seconds.
 const SECONDS: &str = "SLIMFAAS_STORM_SECONDS";
-const SECONDS_DEFAULT: u64 = 8;
+const SECONDS_DEFAULT: u64 = 20;
 /// Minimum number of calls of the other client, however slow the machine is.
 const ROUNDS_MIN: usize = 200;
 

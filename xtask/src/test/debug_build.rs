@@ -56,16 +56,16 @@ impl DebugBuild {
         command
     }
 
-    /// Returns the executables that test `targets`, and builds them if necessary.
+    /// Returns a command for each executable that tests `targets`, and builds them if necessary.
     ///
     /// Unlike Cargo, the caller can run them at the same time, and beside another build.
-    pub(super) fn test_executables(self, targets: &[&str]) -> Result<Vec<TestExecutable>> {
+    pub(super) fn test_commands(self, targets: &[&str]) -> Result<Vec<Command>> {
         let messages = output(
             self.test(targets)
                 .args(["--no-run", "--message-format=json"]),
         )?;
 
-        let mut executables = Vec::new();
+        let mut commands = Vec::new();
         for line in messages.lines() {
             let message = serde_json::from_str(line).context("unexpected output of Cargo")?;
             if let CargoMessage {
@@ -74,20 +74,15 @@ impl DebugBuild {
                 profile: Some(ArtifactProfile { test: true }),
             } = message
             {
-                executables.push(TestExecutable { path, manifest });
+                commands.push(test_command(&path, &manifest));
             }
         }
 
-        ensure!(!executables.is_empty(), "{targets:?} has no tests");
+        ensure!(!commands.is_empty(), "{targets:?} has no tests");
 
         // Cargo's order varies. In this one, the store's long tests are among the first to be popped.
-        executables.sort_by(|one, other| one.path.cmp(&other.path));
-        Ok(executables)
-    }
-
-    /// Returns the executable of a black-box suite, and builds it if necessary.
-    pub(super) fn suite(self, name: &str) -> Result<TestExecutable> {
-        Ok(self.test_executables(&["--test", name])?.remove(0))
+        commands.sort_by(|one, other| one.get_program().cmp(other.get_program()));
+        Ok(commands)
     }
 }
 
@@ -104,36 +99,21 @@ struct ArtifactProfile {
     test: bool,
 }
 
-pub(super) struct TestExecutable {
-    path: PathBuf,
-    /// The `Cargo.toml` of its package.
-    pub(super) manifest: PathBuf,
-}
+/// Returns the command that runs a test executable as Cargo would, in the directory of `manifest`.
+fn test_command(executable: &Path, manifest: &Path) -> Command {
+    const THREADS: &str = "RUST_TEST_THREADS";
+    let package_dir = manifest.parent().expect("a manifest has a directory");
 
-impl TestExecutable {
-    /// Returns the command that runs the tests, in the directory in which Cargo would.
-    pub(super) fn command(&self) -> Command {
-        const THREADS: &str = "RUST_TEST_THREADS";
-        let package_dir = self.manifest.parent().expect("a manifest has a directory");
+    let mut command = in_repository(executable);
+    command.current_dir(package_dir);
+    command.env("CARGO_MANIFEST_DIR", package_dir);
 
-        let mut command = in_repository(&self.path);
-        command.current_dir(package_dir);
-        command.env("CARGO_MANIFEST_DIR", package_dir);
-
-        if std::env::var_os(THREADS).is_none() {
-            let cpus = std::thread::available_parallelism().map_or(1, usize::from);
-            let threads = (TESTS_PER_CPU * cpus).min(TESTS_AT_ONCE_MAX);
-            command.env(THREADS, threads.to_string());
-        }
-        command
+    if std::env::var_os(THREADS).is_none() {
+        let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+        let threads = (TESTS_PER_CPU * cpus).min(TESTS_AT_ONCE_MAX);
+        command.env(THREADS, threads.to_string());
     }
-
-    /// Returns the command that runs a black-box suite against `gateway`.
-    pub(super) fn against(&self, gateway: &Path) -> Command {
-        let mut command = self.command();
-        command.env(BINARY, gateway);
-        command
-    }
+    command
 }
 
 /// Returns the path of a binary that has been built.

@@ -14,9 +14,7 @@ use xtask::architecture::Architecture;
 use xtask::cargo::{in_repository, repository, target_dir};
 use xtask::packages;
 
-use super::steps::Step;
-use super::suites::SuiteRunner;
-use super::targets::LOOPBACK;
+use super::nextest::{Nextest, Provision};
 
 const DOCKERFILE: &str = "deploy/docker/Dockerfile";
 const GATEWAY: &str = "slimfaas";
@@ -47,10 +45,8 @@ const EMULATED: &str = "test(/^loopback::forwarding::/) \
     | test(/^loopback::asynchronous::(a_request_is|retries_|replays_|every_accepted)/)";
 
 /// Builds the images for one architecture, and tests them.
-pub(super) fn check(step: &Step, runner: &SuiteRunner, architecture: Architecture) -> Result<()> {
-    if !rustix::process::geteuid().is_root() {
-        return step.skip("needs root");
-    }
+pub(super) fn check(nextest: &Nextest, architecture: Architecture) -> Result<()> {
+    ensure!(rustix::process::geteuid().is_root(), "needs root");
     packages::install("the test of the Dockerfile", || {
         packages::missing(&[
             ("buildah", "buildah"),
@@ -60,25 +56,29 @@ pub(super) fn check(step: &Step, runner: &SuiteRunner, architecture: Architectur
     })?;
 
     let builder = ImageBuilder::new(architecture)?;
-    builder.make_stand_ins(step)?;
+    builder.make_stand_ins()?;
     for (image, binary) in IMAGES {
-        builder.build(step, image)?;
+        builder.build(image)?;
 
         // The loader fails if the image lacks a library.
         let launcher = builder.write_launcher(image, binary)?;
-        step.check(Command::new(launcher).arg("--help"))?;
+        packages::run(Command::new(launcher).arg("--help"))?;
     }
 
     let store = fs::metadata(builder.root(GATEWAY).join(STORE)).context(STORE)?;
     ensure!(store.uid() == NONROOT, "the gateway cannot write {STORE}");
 
     if architecture == Architecture::HOST {
-        let archives = IMAGES.map(|(image, _)| builder.archive(image));
+        let images =
+            IMAGES.map(|(image, _)| format!("--image={}", builder.archive(image).display()));
+        let options = images.each_ref().map(String::as_str);
+
         let gateway = builder.root(GATEWAY).join("usr/bin").join(GATEWAY);
-        runner.run_with_images(step, &gateway, &archives, ON_THE_CLUSTER)
+        let arguments = ["--test=e2e", "--filterset", ON_THE_CLUSTER];
+        nextest.run(&gateway, &arguments, &[Provision::Cluster(&options)])
     } else {
-        let filter = [format!("--filterset={EMULATED}")];
-        runner.run(step, &builder.launcher(GATEWAY), &[LOOPBACK], &filter)
+        let arguments = ["--test=loopback", "--filterset", EMULATED];
+        nextest.run(&builder.launcher(GATEWAY), &arguments, &[])
     }
 }
 
@@ -111,7 +111,7 @@ impl ImageBuilder {
         command
     }
 
-    fn make_stand_ins(&self, step: &Step) -> Result<()> {
+    fn make_stand_ins(&self) -> Result<()> {
         const SCRIPT: &str = "xtask/stand-ins.sh";
 
         let dockerfile = fs::read_to_string(repository().join(DOCKERFILE))?;
@@ -121,20 +121,20 @@ impl ImageBuilder {
             .context("the Dockerfile names no Rust image")?;
         // A new stand-in would invalidate all cached layers.
         if packages::output(self.command("buildah").args(["images", rust])).is_err() {
-            step.check(self.command(SCRIPT).args(["rust", rust]))?;
+            packages::run(self.command(SCRIPT).args(["rust", rust]))?;
         }
 
         // These replace the stand-ins of the other architecture, which have the same names.
         for image in DISTROLESS {
             let arguments = ["distroless", image, self.architecture.name()];
-            step.check(self.command(SCRIPT).args(arguments))?;
+            packages::run(self.command(SCRIPT).args(arguments))?;
         }
         Ok(())
     }
 
     /// Builds a target of the Dockerfile into [`Self::archive`] and [`Self::root`], with the tag
     /// that the e2e tests use.
-    fn build(&self, step: &Step, image: &str) -> Result<()> {
+    fn build(&self, image: &str) -> Result<()> {
         let reference = format!("{image}:dev");
         let root = self.root(image);
         let archive = self.archive(image);
@@ -157,11 +157,11 @@ impl ImageBuilder {
             .arg(format!("--output=type=local,dest={}", root.display()))
             .args(["--file", DOCKERFILE, "--target", image])
             .args(["--tag", &reference, "."]);
-        step.check(&mut build)?;
+        packages::run(&mut build)?;
 
         let destination = format!("docker-archive:{}:{reference}", archive.display());
         let arguments = ["push", "--quiet", &reference, &destination];
-        step.check(self.command("buildah").args(arguments))
+        packages::run(self.command("buildah").args(arguments))
     }
 
     /// Writes [`Self::launcher`], and returns its path.

@@ -2,44 +2,42 @@
 
 use anyhow::Result;
 use xtask::cargo::{cargo, in_repository, repository, target_dir};
-use xtask::tools;
+use xtask::{packages, tools};
 
 use super::debug_build::DebugBuild;
-use super::steps::{Step, Steps};
+use super::steps::Steps;
 use crate::tidy;
 
 /// Builds all targets, since clippy and rustdoc are part of the debug build. Returns `None` if that
 /// fails.
 pub(super) fn clippy_and_rustdoc(steps: &Steps) -> Option<()> {
-    steps.run("clippy and rustdoc", |step| {
-        step.check(&mut DebugBuild::Workspace.build(&["--all-targets"]))
+    steps.run("clippy and rustdoc", || {
+        packages::run(&mut DebugBuild::Workspace.build(&["--all-targets"]))
     })
 }
 
 /// Runs the checks that need no build.
 pub(super) fn run(steps: &Steps) {
-    steps.run("format", |step| {
-        step.check(&mut cargo(&["fmt", "--all", "--check"]))
+    steps.run("format", || {
+        packages::run(&mut cargo(&["fmt", "--all", "--check"]))
     });
-    steps.run("tidy", |_| tidy::run());
-    steps.run("dependencies", |step| {
-        deny(step, &["bans", "licenses", "sources"])
-    });
+    steps.run("tidy", tidy::run);
+    steps.run("dependencies", || deny(&["bans", "licenses", "sources"]));
     steps.run("book, links and workflows", book_and_workflows);
 }
 
 /// Runs these `checks` of cargo-deny.
-pub(super) fn deny(step: &Step, checks: &[&str]) -> Result<()> {
+pub(super) fn deny(checks: &[&str]) -> Result<()> {
     let mut deny = in_repository(&tools::ensure_prebuilt("cargo-deny")?);
-    step.check(deny.arg("check").args(checks))
+    packages::run(deny.arg("check").args(checks))
 }
 
-fn book_and_workflows(step: &Step) -> Result<()> {
+fn book_and_workflows() -> Result<()> {
     let files = tidy::tracked_files(&repository())?;
 
     let mut mdbook = in_repository(&tools::ensure_prebuilt("mdbook")?);
     mdbook.args(["build", "docs", "--dest-dir"]);
-    step.check(mdbook.arg(target_dir().join("book")))?;
+    packages::run(mdbook.arg(target_dir().join("book")))?;
 
     // Files in `src` are parts of generated pages.
     let pages = files
@@ -47,11 +45,11 @@ fn book_and_workflows(step: &Step) -> Result<()> {
         .filter(|file| file.ends_with(".md") && !file.contains("/src/"));
     let mut lychee = in_repository(&tools::ensure_prebuilt("lychee")?);
     lychee.args(["--offline", "--include-fragments", "--no-progress"]);
-    step.check(lychee.args(pages))?;
+    packages::run(lychee.args(pages))?;
 
     let workflows = files
         .iter()
         .filter(|file| file.starts_with(".github/workflows/"));
     let mut actionlint = in_repository(&tools::ensure_prebuilt("actionlint")?);
-    step.check(actionlint.args(workflows))
+    packages::run(actionlint.args(workflows))
 }

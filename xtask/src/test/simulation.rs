@@ -5,10 +5,10 @@ use std::process::Command;
 
 use anyhow::Result;
 use xtask::cargo::cargo;
+use xtask::packages;
 
 use super::debug_build::{self, DebugBuild};
-use super::steps::Step;
-use super::targets::SIMULATION;
+use super::nextest::Nextest;
 
 /// The binary that simulates clusters. A seed takes several seconds of CPU time.
 const CLUSTERS: &str = "slimfaas-sim";
@@ -18,39 +18,40 @@ const GROUPS: &str = "slimfaas-sleep-sim";
 pub(super) const BINARIES: [&str; 4] = ["--bin", CLUSTERS, "--bin", GROUPS];
 
 /// Runs the seeds of the quick tier. [`BINARIES`] must have been built.
-pub(super) fn short(step: &Step) -> Result<()> {
+pub(super) fn short() -> Result<()> {
     // Every fourth seed has keyed, ordered and delayed calls.
-    simulate(step, CLUSTERS, 4..=5)?;
-    simulate_promise(step, 1..=50)?;
-    simulate(step, GROUPS, 1..=20)
+    simulate(CLUSTERS, 4..=5)?;
+    simulate_promise(1..=50)?;
+    simulate(GROUPS, 1..=20)
 }
 
 /// Runs the seeds that the presubmit adds. [`BINARIES`] must have been built.
-pub(super) fn presubmit(step: &Step) -> Result<()> {
-    simulate(step, CLUSTERS, 1..=3)
+pub(super) fn presubmit() -> Result<()> {
+    simulate(CLUSTERS, 1..=3)
 }
 
 /// Runs the seeds that `--all` adds, and the tests that search for planted bugs.
-pub(super) fn long(step: &Step) -> Result<()> {
+pub(super) fn long(nextest: &Nextest) -> Result<()> {
     // These make a seed more than twice as fast, which pays for their compilation only here.
     const OPTIMIZATIONS: [&str; 2] = [
         "--config=profile.dev.package.redb.opt-level=1",
         "--config=profile.dev.package.slimfaas-sim.opt-level=2",
     ];
-    let build = DebugBuild::Workspace;
-    step.tests(build.test(&["--test", SIMULATION]).args(OPTIMIZATIONS))?;
+    let mut arguments = vec!["--profile=simulation", "--test=simulation"];
+    arguments.extend(OPTIMIZATIONS);
+    nextest.run(&debug_build::gateway(), &arguments, &[])?;
 
-    step.check(build.build(&BINARIES).args(OPTIMIZATIONS))?;
-    simulate(step, CLUSTERS, 6..=80)?;
-    simulate_promise(step, 51..=2000)?;
-    simulate(step, GROUPS, 21..=120)
+    packages::run(DebugBuild::Workspace.build(&BINARIES).args(OPTIMIZATIONS))?;
+    simulate(CLUSTERS, 6..=80)?;
+    simulate_promise(51..=2000)?;
+    simulate(GROUPS, 21..=120)
 }
 
-pub(super) fn soak(step: &Step) -> Result<()> {
+pub(super) fn soak() -> Result<()> {
     const SEEDS: &str = "--seeds=2000";
-    step.check(of_clusters().arg(SEEDS))?;
-    step.check(of_clusters().args(["--promise", "--seeds=100000"]))?;
-    step.check(of_groups().arg(SEEDS))
+    packages::run(of_clusters().arg(SEEDS))?;
+    packages::run(of_clusters().args(["--promise", "--seeds=100000"]))?;
+    packages::run(of_groups().arg(SEEDS))
 }
 
 /// Returns the command of `cargo xtask sim`, which is optimized for many seeds.
@@ -64,13 +65,13 @@ pub(crate) fn of_groups() -> Command {
     cargo(&["run", "--bin", GROUPS, "--"])
 }
 
-fn simulate(step: &Step, binary: &str, seeds: RangeInclusive<u32>) -> Result<()> {
-    step.check(&mut with_seeds(binary, seeds))
+fn simulate(binary: &str, seeds: RangeInclusive<u32>) -> Result<()> {
+    packages::run(&mut with_seeds(binary, seeds))
 }
 
 /// Simulates only the queue's state machine. A seed takes less than 0.1 seconds of CPU time.
-fn simulate_promise(step: &Step, seeds: RangeInclusive<u32>) -> Result<()> {
-    step.check(with_seeds(CLUSTERS, seeds).arg("--promise"))
+fn simulate_promise(seeds: RangeInclusive<u32>) -> Result<()> {
+    packages::run(with_seeds(CLUSTERS, seeds).arg("--promise"))
 }
 
 fn with_seeds(binary: &str, seeds: RangeInclusive<u32>) -> Command {

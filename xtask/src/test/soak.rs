@@ -1,19 +1,46 @@
 //! `cargo xtask test --soak`: the tests that take hours, or need the internet.
 
-use std::cell::OnceCell;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use clap::ValueEnum;
 use xtask::architecture::Architecture;
 use xtask::binaries::{Build, agent_binary, connector_binary, gateway_and_agent, gateway_binary};
-use xtask::cargo::{in_repository, target_dir};
-use xtask::tools;
+use xtask::cargo::{in_repository, repository, target_dir};
+use xtask::{packages, tools};
 
-use super::steps::{Step, Steps};
-use super::suites::SuiteRunner;
-use super::targets::Targets;
+use super::nextest::{Nextest, Provision};
+use super::steps::Steps;
 use super::{dockerfile, lints, simulation};
+
+/// Variables that lengthen tests.
+const LENGTHS: &[(&str, &str)] = &[
+    ("SLIMFAAS_AGENT_OUTAGE_SECONDS", "300"),
+    ("SLIMFAAS_AIMED_WAKES", "100"),
+    ("SLIMFAAS_ALL_FAILED_STARTS", "true"),
+    ("SLIMFAAS_API_CASES", "300"),
+    ("SLIMFAAS_ARGO_CD_COMMITS", "20"),
+    ("SLIMFAAS_COLLECTOR_OUTAGE", "600"),
+    ("SLIMFAAS_CRASH_SECONDS", "600"),
+    ("SLIMFAAS_FLOOD_SECONDS", "300"),
+    ("SLIMFAAS_FREEZE_CYCLES", "2000"),
+    ("SLIMFAAS_FREEZE_MINUTES", "60"),
+    ("SLIMFAAS_GROUP_CYCLES", "100"),
+    ("SLIMFAAS_GUARDED_STARTS", "200"),
+    ("SLIMFAAS_INGRESS_IDLE_SECONDS", "90"),
+    ("SLIMFAAS_KAFKA_RECORDS", "100000"),
+    ("SLIMFAAS_KEYED_CALLS", "100000"),
+    ("SLIMFAAS_LARGE_OBJECTS", "100"),
+    ("SLIMFAAS_MODEL_SEQUENCES", "90"),
+    ("SLIMFAAS_PREVIEW_NAMESPACES", "50"),
+    ("SLIMFAAS_QUEUE_FULL_SCALE", "true"),
+    ("SLIMFAAS_SERVICE_COLD_STARTS", "20"),
+    ("SLIMFAAS_SERVICE_CYCLES", "2000"),
+    ("SLIMFAAS_STARTS_BY_HAND", "true"),
+    ("SLIMFAAS_STORM_SECONDS", "120"),
+    ("SLIMFAAS_TENANT_RUNS", "3"),
+    ("SLIMFAAS_TENANT_SECONDS", "600"),
+];
 
 /// A part of `--soak`. Parts are independent of each other.
 #[derive(Clone, Copy, ValueEnum)]
@@ -38,70 +65,74 @@ pub(super) enum SoakPart {
     Karpenter,
 }
 
-/// Runs the given parts of the long tests, or all of them if `parts` is empty.
-pub(super) fn run(steps: &Steps, targets: &Targets, parts: &[SoakPart]) -> Result<()> {
+/// Runs the given parts of the long tests, or all of them if `parts` is empty. A failed part does not
+/// stop the others.
+pub(super) fn run(steps: &Steps, parts: &[SoakPart]) -> Result<()> {
+    let nextest = Nextest::new()?;
     let parts = if parts.is_empty() {
         SoakPart::value_variants()
     } else {
         parts
     };
 
-    let runner = SuiteRunner::new()?;
-    let dist_build = OnceCell::new();
-
-    // `steps` records each result for the summary, so a failed part does not stop the others.
     for part in parts {
-        match part {
-            SoakPart::Advisories => {
-                steps.run("advisories", |step| lints::deny(step, &["advisories"]));
-            }
-            SoakPart::DockerfileAmd64 => {
-                steps.run("Dockerfile for amd64", |step| {
-                    dockerfile::check(step, &runner, Architecture::Amd64)
-                });
-            }
-            SoakPart::DockerfileArm64 => {
-                steps.run("Dockerfile for arm64", |step| {
-                    dockerfile::check(step, &runner, Architecture::Arm64)
-                });
-            }
-            SoakPart::Fuzzing => {
-                steps.run("fuzzing", |step| fuzz(step, &targets.fuzz_targets));
-            }
-            SoakPart::Simulation => {
-                steps.run("simulation", simulation::soak);
-            }
-            SoakPart::Suites => {
-                if let Some(gateway) = build_dist_once(steps, &dist_build) {
-                    steps.run("long suites", |step| runner.run_long(step, gateway));
-                }
-            }
-            SoakPart::Ignored => {
-                if let Some(gateway) = build_dist_once(steps, &dist_build) {
-                    steps.run("ignored tests", |step| runner.run_ignored(step, gateway));
-                }
-            }
-            SoakPart::Karpenter => {
-                steps.run("Karpenter", |step| {
-                    runner.run_with_karpenter(step, &gateway_and_agent()?)
-                });
-            }
-            SoakPart::VmNode => {
-                steps.run("virtual machine node", |step| {
-                    runner.run_with_vm(step, &gateway_and_agent()?)
-                });
-            }
-        }
+        let value = part.to_possible_value().expect("no part is hidden");
+        steps.run(value.get_name(), || run_part(*part, &nextest));
     }
     Ok(())
 }
 
-/// Runs the slow distribution build as a step, unless `cache` has its outcome. Returns the
-/// gateway's path, or `None` if the build failed.
-fn build_dist_once<'a>(steps: &Steps, cache: &'a OnceCell<Option<PathBuf>>) -> Option<&'a Path> {
-    cache
-        .get_or_init(|| steps.run("dist build", |_| build_dist_binaries()))
-        .as_deref()
+fn run_part(part: SoakPart, nextest: &Nextest) -> Result<()> {
+    match part {
+        SoakPart::Advisories => lints::deny(&["advisories"]),
+        SoakPart::DockerfileAmd64 => dockerfile::check(nextest, Architecture::Amd64),
+        SoakPart::DockerfileArm64 => dockerfile::check(nextest, Architecture::Arm64),
+        SoakPart::Fuzzing => fuzz(),
+        SoakPart::Simulation => simulation::soak(),
+        SoakPart::Suites => {
+            let provisions = [
+                Provision::Settings(LENGTHS),
+                Provision::EbpfPrograms,
+                Provision::Image,
+                Provision::Cluster(&[]),
+            ];
+            nextest.run(&build_dist_binaries()?, &["--profile=soak"], &provisions)
+        }
+        SoakPart::Ignored => {
+            let provisions = [Provision::Cluster(&["--autoscalers"])];
+            run_ignored(
+                nextest,
+                &build_dist_binaries()?,
+                "soak-ignored",
+                &provisions,
+            )
+        }
+        SoakPart::VmNode => {
+            let provisions = [Provision::Connector, Provision::Cluster(&["--vm"])];
+            run_ignored(nextest, &gateway_and_agent()?, "soak-vm-node", &provisions)
+        }
+        SoakPart::Karpenter => {
+            let provisions = [Provision::Connector, Provision::Cluster(&["--karpenter"])];
+            run_ignored(
+                nextest,
+                &gateway_and_agent()?,
+                "soak-karpenter",
+                &provisions,
+            )
+        }
+    }
+}
+
+/// Runs the `#[ignore]` tests of a nextest profile.
+fn run_ignored(
+    nextest: &Nextest,
+    gateway: &Path,
+    profile: &str,
+    provisions: &[Provision<'_>],
+) -> Result<()> {
+    let arguments = ["--run-ignored=only", "--profile", profile];
+    let common = [Provision::Settings(LENGTHS), Provision::EbpfPrograms];
+    nextest.run(gateway, &arguments, &[&common, provisions].concat())
 }
 
 /// Builds the agent, the connector and the gateway for distribution. Returns the gateway's path.
@@ -112,12 +143,14 @@ fn build_dist_binaries() -> Result<PathBuf> {
 }
 
 /// Fuzzes each target for five minutes. New inputs accumulate in the target directory.
-fn fuzz(step: &Step, targets: &[String]) -> Result<()> {
+fn fuzz() -> Result<()> {
     let cargo_fuzz = tools::cargo_fuzz()?;
     let dir = target_dir().join("fuzzing");
 
-    for target in targets {
-        let found = dir.join(target);
+    // Each target has a directory of inputs with its name.
+    for corpus in std::fs::read_dir(repository().join("tests/fuzz/corpus"))? {
+        let corpus = corpus?;
+        let found = dir.join(corpus.file_name());
         std::fs::create_dir_all(&found)
             .with_context(|| format!("cannot create {}", found.display()))?;
 
@@ -126,11 +159,11 @@ fn fuzz(step: &Step, targets: &[String]) -> Result<()> {
         fuzz.args(["run", "--sanitizer=none", "--features=libfuzzer"]);
         fuzz.args(["--fuzz-dir=tests/fuzz", "--target-dir"])
             .arg(dir.join("build"))
-            .arg(target)
+            .arg(corpus.file_name())
             .arg(found)
-            .arg(format!("tests/fuzz/corpus/{target}"))
+            .arg(corpus.path())
             .args(["--", "-max_total_time=300"]);
-        step.check(&mut fuzz)?;
+        packages::run(&mut fuzz)?;
     }
     Ok(())
 }

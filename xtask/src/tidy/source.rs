@@ -22,38 +22,22 @@ impl Token {
     }
 }
 
-/// The treatment of items that are marked `#[cfg(test)]`.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum TestItems {
-    Keep,
-    Skip,
-}
-
-/// Returns all tokens of a file, or none if it is not valid Rust: the compiler reports that.
-pub(crate) fn tokens(text: &str) -> Vec<Token> {
-    read(text, TestItems::Keep)
-}
-
 /// Returns the tokens outside `#[cfg(test)]` items: tests may import what the module itself may
-/// not.
+/// not. Returns none if the text is not valid Rust, which the compiler reports.
 pub(crate) fn production_tokens(text: &str) -> Vec<Token> {
-    read(text, TestItems::Skip)
-}
-
-fn read(text: &str, tests: TestItems) -> Vec<Token> {
     let mut tokens = Vec::new();
-    flatten(text.parse().unwrap_or_default(), tests, &mut tokens);
+    flatten(text.parse().unwrap_or_default(), &mut tokens);
     tokens
 }
 
 /// Appends the words and punctuation of `stream` to `tokens`, including those in nested groups.
 /// Literals are omitted, so that rules never match the text of strings.
-fn flatten(stream: TokenStream, tests: TestItems, tokens: &mut Vec<Token>) {
+fn flatten(stream: TokenStream, tokens: &mut Vec<Token>) {
     let mut trees = stream.into_iter().peekable();
 
     while let Some(tree) = trees.next() {
         let is_test_attribute = is_punct(Some(&tree), '#') && marks_test(trees.peek());
-        if tests == TestItems::Skip && is_test_attribute {
+        if is_test_attribute {
             skip_item(&mut trees);
             continue;
         }
@@ -71,7 +55,7 @@ fn flatten(stream: TokenStream, tests: TestItems, tokens: &mut Vec<Token>) {
             TokenTree::Group(group) => {
                 let (open, close) = delimiters(&group);
                 tokens.push(Token::new(open, line));
-                flatten(group.stream(), tests, tokens);
+                flatten(group.stream(), tokens);
                 tokens.push(Token::new(close, group.span_close().start().line));
             }
         }
@@ -271,7 +255,7 @@ mod tests {
 
     #[test]
     fn lines_are_those_of_the_file() {
-        let found = paths(&tokens(
+        let found = paths(&production_tokens(
             "/* one\ntwo */\nconst X: &str = \"\n\";\nuse crate::a::b;",
         ));
         assert_eq!(

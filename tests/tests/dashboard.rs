@@ -1,11 +1,10 @@
 //! Needs Chromium: the dashboard as people see it, on a local gateway with real functions.
 
 mod dashboard {
-    use std::path::PathBuf;
     use std::time::Duration;
 
     use anyhow::{Context, Result};
-    use slimfaas_tests::external::browser::{self, Browser};
+    use slimfaas_tests::external::browser::{self, Browser, BrowserTools};
     use slimfaas_tests::gateway::Gateway;
     use slimfaas_tests::require::skip_or_fail;
     use slimfaas_tests::wait::eventually;
@@ -63,7 +62,7 @@ jobs:
     /// Starts a gateway and opens its page of functions. Returns `None` and reports a skip if no
     /// browser is installed.
     fn open(test: &str, manifest: &str) -> Result<Option<Dashboard>> {
-        let Some(binary) = chromium(test) else {
+        let Some(tools) = chromium(test) else {
             return Ok(None);
         };
         let gateway = Gateway::local_manifest(manifest, &[])?;
@@ -71,7 +70,7 @@ jobs:
             Ok(link(&gateway.log()))
         })?;
         let url = link.split('#').next().context("an address")?.to_owned();
-        let mut browser = Browser::start(&binary)?;
+        let mut browser = Browser::start(&tools)?;
         browser.open(&link)?;
         browser.click("nav a", "Functions")?;
         browser.see("main", "Function")?;
@@ -83,7 +82,7 @@ jobs:
         }))
     }
 
-    fn chromium(test: &str) -> Option<PathBuf> {
+    fn chromium(test: &str) -> Option<BrowserTools> {
         browser::find()
             .map_err(|missing| skip_or_fail("dashboard", test, missing))
             .ok()

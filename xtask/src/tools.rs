@@ -39,7 +39,7 @@ const GO_TOOLS: &[(&str, &str, &str, GoBuild)] = &[
 
 /// Directories below `xtask/tools` with the Python packages of applications, their clients and
 /// Schemathesis. They are pinned separately, since they share dependencies.
-const PYTHON_ENVIRONMENTS: &[&str] = &["applications", "groups", "schemathesis"];
+const PYTHON_ENVIRONMENTS: &[&str] = &["applications", "groups", "playwright", "schemathesis"];
 
 /// Installs a tool at the given path.
 type Installer = fn(&Path) -> Result<()>;
@@ -116,6 +116,7 @@ const NOT_IN_PRESUBMIT: &[&str] = &[
     "postgres",
     "promqlcheck",
     "python-applications",
+    "python-playwright",
     "sidekiq",
     "valgrind",
     "valkey-server",

@@ -16,7 +16,7 @@ use super::site::{Application, Site, source};
 pub(super) fn chromium() -> Result<Option<Browser>> {
     let found =
         browser::find().map_err(|missing| skip_or_fail("applications", "chromium", missing));
-    found.ok().map(|binary| Browser::start(&binary)).transpose()
+    found.ok().map(|tools| Browser::start(&tools)).transpose()
 }
 
 #[test]

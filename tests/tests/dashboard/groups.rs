@@ -24,13 +24,13 @@ fn preview(index: usize, hours: usize, state: &str, mode: &str) -> Value {
 
 #[test]
 fn opens_on_3_and_on_300_groups() -> Result<()> {
-    let Some(binary) = chromium("opens_on_3_and_on_300_groups") else {
+    let Some(tools) = chromium("opens_on_3_and_on_300_groups") else {
         return Ok(());
     };
 
     for count in [3, 300] {
         // A page that stayed open would go on polling the former stage.
-        let mut browser = Browser::start(&binary)?;
+        let mut browser = Browser::start(&tools)?;
         let mut groups: Vec<_> = (1..count)
             .map(|index| preview(index, index % 12, "Asleep", "Real"))
             .collect();

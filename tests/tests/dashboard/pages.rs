@@ -139,10 +139,10 @@ fn asks_for_a_token() -> Result<()> {
 /// Long names and reasons, a thousand functions, and none.
 #[test]
 fn layout_fits_extreme_content() -> Result<()> {
-    let Some(binary) = chromium("layout_fits_extreme_content") else {
+    let Some(tools) = chromium("layout_fits_extreme_content") else {
         return Ok(());
     };
-    let mut browser = Browser::start(&binary)?;
+    let mut browser = Browser::start(&tools)?;
     let long = || {
         shop().into_iter().map(|one| Example {
             name: one.name.repeat(6),
@@ -186,7 +186,7 @@ fn check(browser: &mut Browser, url: &str, axe: &str, context: &str) -> Result<(
 }
 
 pub(super) fn ensure_clean(browser: &mut Browser, url: &str, context: &str) -> Result<()> {
-    let problems = browser.problems(url);
+    let problems = browser.problems(url)?;
     ensure!(problems.is_empty(), "{context}: {problems:#?}");
     let surplus = browser.evaluate("document.documentElement.scrollWidth - innerWidth")?;
     ensure!(

@@ -39,11 +39,11 @@ const PICTURES: &[(&str, &str, Screen)] = &[
 
 #[test]
 fn pictures_are_small() -> Result<()> {
-    let Some(binary) = chromium("pictures_are_small") else {
+    let Some(tools) = chromium("pictures_are_small") else {
         return Ok(());
     };
     let stage = stage::start(&stage::shop())?;
-    let mut browser = Browser::start(&binary)?;
+    let mut browser = Browser::start(&tools)?;
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/images");
     for (name, page, screen) in PICTURES {
         browser.set_screen(*screen)?;

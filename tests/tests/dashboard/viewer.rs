@@ -53,7 +53,7 @@ fn execute(browser: &mut Browser, operation: &str, expected: &str) -> Result<()>
 
 #[test]
 fn swagger_ui_calls_only_the_opened_function() -> Result<()> {
-    let Some(binary) = chromium("swagger_ui_calls_only_the_opened_function") else {
+    let Some(tools) = chromium("swagger_ui_calls_only_the_opened_function") else {
         return Ok(());
     };
     let victim = Backend::start(|_| ok(""))?;
@@ -90,15 +90,15 @@ fn swagger_ui_calls_only_the_opened_function() -> Result<()> {
             .contains("/function/hostile/")
             .then_some(()))
     })?;
-    let mut browser = Browser::start(&binary)?;
+    let mut browser = Browser::start(&tools)?;
     let url = format!("http://localhost:{}/", gateway.dashboard.port());
     browser.open(&format!("{url}#token={TOKEN}"))?;
     browser.see("main", "hostile")?;
     browser.evaluate("document.cookie = 'proxy=session'; location.hash = '#/api'")?;
     browser.click(".api table a", "hostile")?;
-    browser.in_frame("/viewer.html", |frame| {
+    browser.in_frame("iframe", |frame| {
         execute(frame, "hello", "Hello Grace")?;
-        let problems = frame.problems(&url);
+        let problems = frame.problems(&url)?;
         ensure!(problems.is_empty(), "{problems:#?}");
         execute(frame, "redirect", "does not follow")?;
         execute(frame, "fields", "Hello GET /fields")?;

@@ -95,8 +95,10 @@ fn handshake_data(
     is_followed(state).then_some((state, data))
 }
 
+/// Follows a client's new `data`: advances the exchange, and samples a request that it begins.
 #[inline(always)]
 fn receive(state: &mut CountedSocket, packet: *mut __sk_buff, data: SegmentData) {
+    // The new data is the packet's last `data.len` bytes. Its first eight tell the kind of request.
     let start = u64::from_le_bytes(load_last::<_, 8>(packet, data.len));
     let caller = TagCheck::Valid(state.origin.caller);
     let is_ingress =
@@ -112,9 +114,12 @@ fn receive(state: &mut CountedSocket, packet: *mut __sk_buff, data: SegmentData)
         return;
     }
 
+    // A new request ends the previous exchange.
     if was_busy {
         connections::end_use(state);
     }
+
+    // The agent tells from a sample whether the request is a monitor's, or counts as use.
     let len = match meaning {
         ClientData::SafeRequest => data.len,
         _ if state.exchange.is_post(start) => data.len.min(POST_BYTES),
@@ -123,6 +128,8 @@ fn receive(state: &mut CountedSocket, packet: *mut __sk_buff, data: SegmentData)
     if len > 0 && samples::take(state, packet, SegmentData { len, ..data }) {
         connections::note_use(state);
     }
+
+    // The response begins after the last byte that the client has acknowledged.
     state.next_sent = data.acknowledged;
     connections::update_use(state);
 }

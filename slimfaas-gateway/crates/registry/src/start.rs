@@ -115,16 +115,15 @@ impl StartTrace {
         let blocked_decision = self.blocked_within(began, decision);
         let blocked_forwarding = self.blocked_within(now - forwarded, forwarded);
 
-        // In the order of `ColdStart::PARTS`.
-        ColdStart([
-            decision - blocked_decision,
-            blocked_decision + blocked_forwarding,
-            accepted_at.duration_since(requested_at),
-            scheduled_at.duration_since(accepted_at),
-            started_at.duration_since(scheduled_at),
-            listening_at.duration_since(started_at),
-            forwarded - blocked_forwarding,
-        ])
+        ColdStart {
+            decision: decision - blocked_decision,
+            dependencies: blocked_decision + blocked_forwarding,
+            scale: accepted_at.duration_since(requested_at),
+            scheduled: scheduled_at.duration_since(accepted_at),
+            started: started_at.duration_since(scheduled_at),
+            listening: listening_at.duration_since(started_at),
+            forwarded: forwarded - blocked_forwarding,
+        }
     }
 
     /// Returns for how much of a past interval requests waited for a dependency.
@@ -232,13 +231,26 @@ impl StartReceipt {
 
 /// The time that a request waited in each phase of a cold start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct ColdStart([Duration; PHASES + 2]);
+pub struct ColdStart {
+    /// Until the scaler has decided.
+    decision: Duration,
+    /// Until the dependencies are ready.
+    dependencies: Duration,
+    /// Until the orchestrator has accepted the replicas.
+    scale: Duration,
+    /// Until a replica is scheduled.
+    scheduled: Duration,
+    /// Until its process runs.
+    started: Duration,
+    /// Until it passes a probe.
+    listening: Duration,
+    /// Until the request is forwarded.
+    forwarded: Duration,
+}
 
 impl ColdStart {
-    /// Names of the phases. They end when, in turn, the scaler has decided, dependencies are ready,
-    /// the orchestrator accepts, a replica is scheduled, its process runs, it passes a probe, and
-    /// the request is forwarded.
-    pub const PARTS: [&'static str; PHASES + 2] = [
+    /// Names of the phases, in order.
+    pub const PARTS: [&'static str; 7] = [
         "decision",
         "dependencies",
         "scale",
@@ -250,19 +262,30 @@ impl ColdStart {
 
     /// Yields the name and duration of each phase, in order.
     pub fn parts(&self) -> impl Iterator<Item = (&'static str, Duration)> + '_ {
-        Self::PARTS.into_iter().zip(self.0)
+        Self::PARTS.into_iter().zip(self.durations())
+    }
+
+    fn durations(&self) -> [Duration; 7] {
+        [
+            self.decision,
+            self.dependencies,
+            self.scale,
+            self.scheduled,
+            self.started,
+            self.listening,
+            self.forwarded,
+        ]
     }
 
     /// Returns the total wait.
     pub fn total(&self) -> Duration {
-        self.0.iter().sum()
+        self.durations().iter().sum()
     }
 
     /// Returns the gateway's overhead: the time spent waiting for neither the orchestrator nor the
     /// function.
     pub fn own(&self) -> Duration {
-        let [decision, .., forwarded] = self.0;
-        decision + forwarded
+        self.decision + self.forwarded
     }
 
     /// Formats the phases as a `Server-Timing` header value (W3C Server Timing), in milliseconds.
@@ -303,7 +326,7 @@ mod tests {
 
         let receipt = trace.receipt(began, began + ms(531));
         assert_eq!(
-            receipt.0,
+            receipt.durations(),
             [ms(2), ms(0), ms(3), ms(15), ms(480), ms(30), ms(1)]
         );
         assert_eq!(receipt.own(), ms(3));
@@ -316,11 +339,14 @@ mod tests {
 
         // A call that came when the process had just started.
         let late = trace.receipt(began + ms(510), began + ms(531));
-        assert_eq!(late.0, [ms(0), ms(0), ms(0), ms(0), ms(0), ms(20), ms(1)]);
+        assert_eq!(
+            late.durations(),
+            [ms(0), ms(0), ms(0), ms(0), ms(0), ms(20), ms(1)]
+        );
 
         // A call that needed nothing of this start.
         assert_eq!(
-            trace.receipt(began + ms(900), began + ms(901)).0,
+            trace.receipt(began + ms(900), began + ms(901)).durations(),
             [ms(0), ms(0), ms(0), ms(0), ms(0), ms(0), ms(1)]
         );
     }
@@ -340,7 +366,7 @@ mod tests {
         trace.reach(StartPhase::Listening, began + ms(900));
         let receipt = trace.receipt(began, began + ms(901));
         assert_eq!(
-            receipt.0,
+            receipt.durations(),
             [ms(3), ms(799), ms(0), ms(98), ms(0), ms(0), ms(1)]
         );
     }
@@ -353,13 +379,13 @@ mod tests {
         trace.reach(StartPhase::Listening, began + ms(7));
         // The cluster's answer was never seen (a peer asked): its time is part of the next step.
         assert_eq!(
-            trace.receipt(began, began + ms(7)).0,
+            trace.receipt(began, began + ms(7)).durations(),
             [ms(0), ms(0), ms(0), ms(7), ms(0), ms(0), ms(0)]
         );
 
         trace.clear();
         assert_eq!(
-            trace.receipt(began, began + ms(9)).0,
+            trace.receipt(began, began + ms(9)).durations(),
             [ms(0), ms(0), ms(0), ms(0), ms(0), ms(0), ms(9)]
         );
     }

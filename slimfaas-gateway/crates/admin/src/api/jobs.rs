@@ -11,7 +11,7 @@ use slimfaas_api::jobs::{CreatedId, JobStatus};
 use slimfaas_api::queue::ChangedCount;
 use slimfaas_config::jobs::is_name;
 use slimfaas_dispatch::jobs::definitions::Definitions;
-use slimfaas_dispatch::jobs::handle::{Jobs, Stored, Submitter};
+use slimfaas_dispatch::jobs::handle::{Jobs, JobsError, Stored, Submitter};
 use slimfaas_dispatch::jobs::resolve::{Requester, resolve};
 use slimfaas_dispatch::queue::{idempotency_key, store_rejection};
 use slimfaas_model::access::caller::Caller;
@@ -39,6 +39,7 @@ use slimfaas_proxy::visibility::is_inside;
 use slimfaas_proxy::{ApiFailure, ApiRequest};
 use slimfaas_store::state::jobs::plan::{JobRun, JobsView, RunPhase};
 use slimfaas_store::state::queue::call::IdempotencyKey;
+use slimfaas_store::state::queue::command::Limit;
 use slimfaas_telemetry::trace::TraceContext;
 
 use self::request::JobRequest;
@@ -418,7 +419,8 @@ impl<'a> JobHandler<'a> {
                 submission.key,
                 submission.callback,
             )
-            .await?;
+            .await
+            .map_err(jobs_rejection)?;
 
         let response = self.created(StatusCode::ACCEPTED, run, &ignored);
         http_request.end_send(run.id.to_string());
@@ -442,7 +444,8 @@ impl<'a> JobHandler<'a> {
         let schedule = self
             .jobs
             .schedule(&self.job, &request, self.submitter(), submission.key)
-            .await?;
+            .await
+            .map_err(jobs_rejection)?;
         Ok(self.created(StatusCode::CREATED, schedule, &ignored))
     }
 
@@ -504,7 +507,7 @@ impl<'a> JobHandler<'a> {
             return Ok(of_another_client());
         }
 
-        let existed = self.jobs.delete(id).await?;
+        let existed = self.jobs.delete(id).await.map_err(jobs_rejection)?;
         if !existed {
             return Err(Rejection::NotFound);
         }
@@ -626,7 +629,7 @@ impl<'a> JobHandler<'a> {
             return Ok(of_another_client());
         }
 
-        let existed = self.jobs.unschedule(id).await?;
+        let existed = self.jobs.unschedule(id).await.map_err(jobs_rejection)?;
         if !existed {
             return Err(Rejection::NotFound);
         }
@@ -692,9 +695,9 @@ fn field_list(names: &[String]) -> HeaderValue {
 
 /// Awaits deletions, and responds with the number of runs or schedules that existed.
 async fn count_deleted(
-    deletions: Vec<impl Future<Output = Result<bool, Rejection>>>,
+    deletions: Vec<impl Future<Output = Result<bool, JobsError>>>,
 ) -> Result<Response<Body>, Rejection> {
-    let outcomes = try_join_all(deletions).await?;
+    let outcomes = try_join_all(deletions).await.map_err(jobs_rejection)?;
     let changed = outcomes.into_iter().filter(|existed| *existed).count() as u64;
     Ok(json(&ChangedCount { changed }))
 }
@@ -711,4 +714,15 @@ fn empty_log() -> Response<Body> {
 
 fn invalid(error: impl ToString) -> Rejection {
     Rejection::Invalid(error.to_string())
+}
+
+fn jobs_rejection(error: JobsError) -> Rejection {
+    match error {
+        JobsError::Full(limit) => Rejection::QueueFull {
+            limit: Limit::as_str(limit),
+        },
+        JobsError::TooLarge(limit) => Rejection::BodyTooLarge { limit },
+        JobsError::KeyReused => Rejection::KeyReused,
+        JobsError::Store(error) => store_rejection(error),
+    }
 }

@@ -13,12 +13,11 @@ use slimfaas_orchestrator::Orchestrator;
 use slimfaas_orchestrator::jobs::JobRunner;
 use slimfaas_platform::clock;
 use slimfaas_proxy::queued::RequestedCallback;
-use slimfaas_proxy::rejection::Rejection;
 use slimfaas_registry::Registry;
-use slimfaas_store::Store;
 use slimfaas_store::state::jobs::command::{JobCommand, JobShare, NewRun, NewSchedule};
 use slimfaas_store::state::queue::call::IdempotencyKey;
-use slimfaas_store::state::queue::command::{Command, Reply};
+use slimfaas_store::state::queue::command::{Command, Limit, Reply};
+use slimfaas_store::{Store, StoreError};
 use slimfaas_telemetry::trace::TraceContext;
 use slimfaas_telemetry::tracer::Tracer;
 
@@ -29,10 +28,26 @@ use super::stats::JobStats;
 use super::trace;
 use crate::callback::callback_target;
 use crate::random::random;
-use crate::rejection::store_rejection;
 
 /// Maximum wait for a majority to store a command.
 const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Failure to change a run or a schedule.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum JobsError {
+    /// A limit on queued runs or schedules was reached.
+    #[error("limit reached: {}", .0.as_str())]
+    Full(Limit),
+    /// The encoded spec exceeds this many bytes.
+    #[error("the stored spec would exceed {0} bytes")]
+    TooLarge(u64),
+    /// The idempotency key belongs to a different request.
+    #[error("the idempotency key was used for another request")]
+    KeyReused,
+    /// The proposal failed.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+}
 
 /// Handle that creates and deletes runs and schedules. Cheap to clone.
 #[derive(Clone)]
@@ -121,7 +136,7 @@ impl Jobs {
         sender: Option<TraceContext>,
         key: Option<IdempotencyKey>,
         callback: Option<RequestedCallback>,
-    ) -> Result<Stored<RunId>, Rejection> {
+    ) -> Result<Stored<RunId>, JobsError> {
         let mut run = self.new_run(job, spec, submitter, |_id| sender)?;
         run.callback = callback.map(|callback| Box::new(callback_target(job, callback)));
         let id = run.id;
@@ -142,7 +157,7 @@ impl Jobs {
     /// # Errors
     ///
     /// Fails if the proposal fails.
-    pub async fn delete(&self, id: RunId) -> Result<bool, Rejection> {
+    pub async fn delete(&self, id: RunId) -> Result<bool, JobsError> {
         let command = Command::Job(JobCommand::Delete { id });
         Ok(self.propose(command).await? == Reply::Done)
     }
@@ -158,7 +173,7 @@ impl Jobs {
         request: &ScheduleRequest,
         submitter: Submitter,
         key: Option<IdempotencyKey>,
-    ) -> Result<Stored<ScheduleId>, Rejection> {
+    ) -> Result<Stored<ScheduleId>, JobsError> {
         let id = ScheduleId::new(clock::unix_millis(), random());
         let spec = self.encoded(&WithOrigin {
             spec: request,
@@ -182,7 +197,7 @@ impl Jobs {
     /// # Errors
     ///
     /// Fails if the store does not commit the command.
-    pub async fn unschedule(&self, id: ScheduleId) -> Result<bool, Rejection> {
+    pub async fn unschedule(&self, id: ScheduleId) -> Result<bool, JobsError> {
         let command = Command::Job(JobCommand::Unschedule { id });
         Ok(self.propose(command).await? == Reply::Done)
     }
@@ -194,7 +209,7 @@ impl Jobs {
         mut spec: RunSpec,
         submitter: Submitter,
         sender: impl FnOnce(RunId) -> Option<TraceContext>,
-    ) -> Result<NewRun, Rejection> {
+    ) -> Result<NewRun, JobsError> {
         let origin = match self.definitions.find(job) {
             Some(definition) => RunOrigin::of_run(&definition.spec, &spec, submitter.requester),
             // The job was removed a moment ago, so any part of the spec may be the requester's.
@@ -222,13 +237,13 @@ impl Jobs {
         })
     }
 
-    fn encoded(&self, value: &impl serde::Serialize) -> Result<Bytes, Rejection> {
+    fn encoded(&self, value: &impl serde::Serialize) -> Result<Bytes, JobsError> {
         let text =
             serde_json::to_vec(value).expect("our own types have string keys and finite numbers");
         // The definition adds to the request.
         let limit = self.limits.request_bytes.saturating_mul(2);
         if text.len() as u64 > limit {
-            Err(Rejection::BodyTooLarge { limit })
+            Err(JobsError::TooLarge(limit))
         } else {
             Ok(text.into())
         }
@@ -239,7 +254,7 @@ impl Jobs {
         &self,
         command: JobCommand,
         key: Option<IdempotencyKey>,
-    ) -> Result<Option<[u8; 16]>, Rejection> {
+    ) -> Result<Option<[u8; 16]>, JobsError> {
         let command = match key {
             Some(key) => Command::KeyedJob { key, command },
             None => Command::Job(command),
@@ -251,13 +266,10 @@ impl Jobs {
         }
     }
 
-    async fn propose(&self, command: Command) -> Result<Reply, Rejection> {
-        let proposed = self.store.propose(command, TIMEOUT).await;
-        match proposed.map_err(store_rejection)? {
-            Reply::KeyReused => Err(Rejection::KeyReused),
-            Reply::Refused(limit) => Err(Rejection::QueueFull {
-                limit: limit.as_str(),
-            }),
+    async fn propose(&self, command: Command) -> Result<Reply, JobsError> {
+        match self.store.propose(command, TIMEOUT).await? {
+            Reply::KeyReused => Err(JobsError::KeyReused),
+            Reply::Refused(limit) => Err(JobsError::Full(limit)),
             reply => Ok(reply),
         }
     }

@@ -67,25 +67,37 @@ pub fn register_runs(instruments: &Instruments, store: &Store) {
     );
 }
 
+/// The number of a job's runs in each state.
+#[derive(Default)]
+struct RunCounts {
+    queued: u64,
+    started: u64,
+    finished: u64,
+}
+
 /// Reports the number of runs in each state, for each job that has runs.
 fn observe_runs(store: &Store, series: &Series<'_>) {
     // Failures of the store are reported elsewhere.
     let view = store.try_read(Store::jobs).unwrap_or_default();
 
-    let mut states_by_job: BTreeMap<FunctionId, Vec<&str>> = BTreeMap::new();
+    let mut counts_by_job: BTreeMap<FunctionId, RunCounts> = BTreeMap::new();
     for run in view.runs.into_values() {
-        let state = match run.phase {
-            RunPhase::Queued => "queued",
+        let counts = counts_by_job.entry(run.job).or_default();
+        match run.phase {
+            RunPhase::Queued => counts.queued += 1,
             // A run that is being deleted may still count against the concurrency limit.
-            RunPhase::Started { .. } | RunPhase::Deleting { .. } => "started",
-            RunPhase::Finished { .. } => "finished",
-        };
-        states_by_job.entry(run.job).or_default().push(state);
+            RunPhase::Started { .. } | RunPhase::Deleting { .. } => counts.started += 1,
+            RunPhase::Finished { .. } => counts.finished += 1,
+        }
     }
 
-    for (job, states) in states_by_job {
-        for state in ["queued", "started", "finished"] {
-            let count = states.iter().filter(|of_run| **of_run == state).count() as u64;
+    for (job, counts) in counts_by_job {
+        let counts_by_state = [
+            ("queued", counts.queued),
+            ("started", counts.started),
+            ("finished", counts.finished),
+        ];
+        for (state, count) in counts_by_state {
             let labels = [
                 KeyValue::new("job", Arc::clone(&job.name)),
                 KeyValue::new("namespace", Arc::clone(&job.namespace)),

@@ -18,7 +18,6 @@ use slimfaas_orchestrator::seen_runs::SeenRuns;
 use slimfaas_platform::clock::{self, Instant, Tick};
 use slimfaas_platform::drain;
 use slimfaas_platform::workers::changed_or_pending;
-use slimfaas_proxy::rejection::Rejection;
 use slimfaas_registry::wake::Wake;
 use slimfaas_store::state::jobs::command::{JobCommand, NewRun};
 use slimfaas_store::state::jobs::plan::{JobsView, RunPhase, limit_reached};
@@ -31,7 +30,7 @@ use super::actions::{self, DueSchedule, RunAction, RunActions, RunsInput};
 use super::executor::{
     self, DecidedAction, RetryLater, current_view, is_unfinished, propose, spec_of,
 };
-use super::handle::{Jobs, Submitter};
+use super::handle::{Jobs, JobsError, Submitter};
 use super::origin::RunOrigin;
 use super::reasons::{ReportedCauses, RunDependency};
 use super::resolve::{RunRefusal, resolve_configured};
@@ -131,7 +130,7 @@ enum ScheduledRunError {
     #[error(transparent)]
     Refused(#[from] RunRefusal),
     #[error(transparent)]
-    Rejected(#[from] Rejection),
+    Jobs(#[from] JobsError),
 }
 
 impl JobsWorker {

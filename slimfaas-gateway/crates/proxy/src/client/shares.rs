@@ -73,7 +73,7 @@ pub(crate) struct RequestShares(Arc<Mutex<RequestCounts>>);
 struct RequestCounts {
     by_tenant: Tally<Option<Tenant>>,
     /// The requests of each client by their numbers, with the namespaces that are charged.
-    by_client: BTreeMap<ClientId, BTreeMap<u64, (Option<Tenant>, Evictable)>>,
+    by_client: BTreeMap<ClientId, BTreeMap<u64, HeldRequest>>,
     by_destination: Tally<(Option<Tenant>, Destination)>,
     next_number: u64,
 }
@@ -90,6 +90,25 @@ pub(crate) trait RequestConnection: Send + Sync {
 /// The connection to close in order to evict a request. It is `None` if the client is the peer,
 /// whose connections the budget evicts.
 pub(crate) type Evictable = Option<Arc<dyn RequestConnection>>;
+
+/// A request in the share of its client.
+struct HeldRequest {
+    tenant: Option<Tenant>,
+    connection: Evictable,
+}
+
+impl HeldRequest {
+    /// Returns the connection to close in order to free room in the share of `tenant`.
+    fn connection_to_evict(&self, tenant: Option<Tenant>) -> Option<Arc<dyn RequestConnection>> {
+        let connection = self.connection.as_ref()?;
+
+        // A shared HTTP/2 connection may have the requests of other clients.
+        if self.tenant != tenant || connection.is_shared() {
+            return None;
+        }
+        Some(Arc::clone(connection))
+    }
+}
 
 /// The numbers of other requests that were in progress when a request was counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -167,7 +186,11 @@ impl RequestShares {
         };
         counts.by_tenant.add(tenant, 1);
         let requests = counts.by_client.entry(client).or_default();
-        requests.insert(number, (tenant, evictable));
+        let request = HeldRequest {
+            tenant,
+            connection: evictable,
+        };
+        requests.insert(number, request);
 
         if let Some(destination) = &destination {
             let key = (tenant, destination.clone());
@@ -188,6 +211,8 @@ impl RequestShares {
     /// Evicts the newest request of the largest client from the `share` of `tenant`, if that client
     /// exceeds its part and has more than twice the `held` requests of the client that needs the room.
     /// Returns the largest client then.
+    ///
+    /// The factor keeps two clients of similar size from evicting each other's requests in turn.
     pub(crate) fn evict_for(
         &self,
         tenant: Option<Tenant>,
@@ -203,20 +228,14 @@ impl RequestShares {
             return None;
         }
 
-        // A shared HTTP/2 connection may have the requests of other clients.
-        let mut charged = requests
-            .iter()
-            .filter(|(_, (payer, _))| *payer == tenant)
-            .rev();
-        let (number, holder) = charged.find_map(|(number, (_, holder))| {
-            let holder = holder.as_ref().filter(|holder| !holder.is_shared())?;
-            Some((*number, Arc::clone(holder)))
-        })?;
+        let mut newest_first = requests.iter().rev();
+        let (number, connection) = newest_first
+            .find_map(|(number, request)| Some((*number, request.connection_to_evict(tenant)?)))?;
         requests.remove(&number);
         let client = *client;
         drop(counts);
 
-        holder.close();
+        connection.close();
         Some(client)
     }
 }

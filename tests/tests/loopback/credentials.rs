@@ -49,7 +49,8 @@ fn send(address: SocketAddr, line: &str, headers: &str) -> Result<Answer> {
 
 #[test]
 fn functions_receive_no_token_of_the_gateway_or_its_sign_on_proxy() -> Result<()> {
-    let (backend, dir) = (Backend::start(|_| ok(""))?, Scratch::new("credentials")?);
+    let backend = Backend::start(|_| ok(""))?;
+    let dir = Scratch::new("credentials")?;
     let gateway = start(&backend, &dir)?;
     let dashboard = format!("Authorization: Bearer {ADMIN}\r\nSlimFaas-Dashboard: 1");
     let cases = [
@@ -149,7 +150,8 @@ fn dead_letters_hide_credentials_by_pattern() -> Result<()> {
 
 #[test]
 fn replacing_a_token_ends_its_streams() -> Result<()> {
-    let (backend, dir) = (Backend::start(|_| ok(""))?, Scratch::new("credentials")?);
+    let backend = Backend::start(|_| ok(""))?;
+    let dir = Scratch::new("credentials")?;
     let gateway = start(&backend, &dir)?;
     let mut streams = Vec::new();
     for (address, file, token) in [

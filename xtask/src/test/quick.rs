@@ -18,8 +18,8 @@ use super::steps::Steps;
 const COMPAT: &str = "--test=compat";
 const UNIT_TESTS: [&str; 2] = ["--lib", "--bins"];
 
-/// Skips the unit tests that compute for long. nextest's profile `presubmit` selects them, and a test
-/// of the same code stays here.
+/// Skips the CPU-bound unit tests, which nextest's profile `presubmit` runs. Shorter tests cover the
+/// same code in this tier.
 const LEFT_TO_PRESUBMIT: [&str; 2] = [
     "--skip=tests::power::nothing_acknowledged_is_lost_at_any_sync_of_a_thread",
     "--skip=observed::authority::tests::a_tenant_",

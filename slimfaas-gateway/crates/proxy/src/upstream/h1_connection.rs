@@ -72,8 +72,8 @@ impl H1Connection {
             && self.buffer_bytes >= buffer_bytes
     }
 
-    /// Sends a request, and waits for the head of the response. The error has the request if nothing
-    /// of it was sent.
+    /// Sends a request, and waits for the head of the response. The error returns the request if
+    /// hyper has not begun to send it.
     pub(super) fn send(
         &mut self,
         mut request: Request<RequestBody>,

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::join_all;
 use parking_lot::Mutex;
 use slimfaas_model::codec::{Codec, Reader, Writer, fixed, record};
 use slimfaas_model::net::peer::{DesiredNodes, Peer};
@@ -175,6 +176,14 @@ impl PeerLinks {
             .iter()
             .map(|(name, hello)| (name.clone(), hello.has_log))
             .collect()
+    }
+
+    /// Sends a hello to each other discovered peer, and returns the statuses of those that answer.
+    pub(super) async fn poll(&self, has_log: bool) -> Vec<MemberStatus> {
+        let peers = self.peers.borrow().clone();
+        let others = peers.iter().filter(|peer| peer.name != self.name);
+        let answers = join_all(others.map(|peer| self.hello(peer, has_log))).await;
+        answers.into_iter().flatten().collect()
     }
 
     /// Tells a peer this node's name and whether it has a log, and returns the peer's status.

@@ -1,4 +1,4 @@
-//! Raft membership. The leader reconciles it with the desired nodes ([`DesiredNodes`]): new nodes
+//! Raft membership. The leader reconciles it with the desired nodes (`StoreOptions::desired`): new nodes
 //! are learners until they have the log, then voters; those that a scale-down removed, or that
 //! returned with another disk, are removed.
 //!
@@ -16,7 +16,6 @@ use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::{ClientWriteError, RaftError};
 use openraft::{ChangeMembers, RaftMetrics};
 use parking_lot::Mutex;
-use slimfaas_model::net::peer::{DesiredNodes, Peer};
 use slimfaas_platform::clock::{self, Instant};
 use slimfaas_platform::workers::changed_or_pending;
 use tokio::sync::Notify;
@@ -26,9 +25,6 @@ use super::machine::Raft;
 use super::proposer::StoreContext;
 use super::types::{RaftMember, Types};
 use crate::status::{MemberStatus, ProblemKind, UNSET};
-
-/// Interval at which the leader reconciles even if no change was reported.
-const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A learner may vote once it lacks at most this many entries.
 const LEARNER_LAG_MAX: u64 = 200;
@@ -219,16 +215,18 @@ fn plan_removal(view: &MembershipView) -> Option<MembershipChange> {
 /// Reconciles the membership with the desired nodes, while this node leads.
 pub(super) async fn run(context: StoreContext, departures: Departures) {
     let StoreContext { raft, links, .. } = &context;
-    let mut peers = links.peers.clone();
+    let mut reports = context.shared.health.reports.subscribe();
+    let mut role = context.shared.role.subscribe();
     let mut desired = links.desired.clone();
 
     loop {
+        // The reports are published after every poll of the peers, so a retry needs no timer.
         tokio::select! {
             biased;
             () = departures.added.notified() => {}
-            () = changed_or_pending(&mut peers) => {}
+            () = changed_or_pending(&mut reports) => {}
+            () = changed_or_pending(&mut role) => {}
             () = changed_or_pending(&mut desired) => {}
-            () = tokio::time::sleep(RECONCILE_INTERVAL) => {}
         }
 
         // A replaced cluster keeps its membership, so that it does not take back the members that
@@ -239,21 +237,11 @@ pub(super) async fn run(context: StoreContext, departures: Departures) {
             continue;
         }
 
-        let metrics = raft.metrics().borrow_watched().clone();
-        let discovered_peers = peers.borrow_and_update().clone();
-        let desired = desired.borrow_and_update().clone();
-        let mut view = observe(
-            links,
-            &metrics,
-            &discovered_peers,
-            &desired,
-            departures.current(),
-        )
-        .await;
-        // While the store awaits peers it rejects requests. Treating only the peers that answer as
-        // discovered keeps their promotion from waiting for one that cannot join.
-        if context.shared.has(ProblemKind::AwaitingPeers) {
-            view.discovered = view.reachable.keys().cloned().collect();
+        let mut view = observe(&context, &context.shared.peer_reports(), &departures);
+        // A peer may have stopped since the last poll, and a change takes effect before its commit.
+        if plan(&view).is_some() {
+            let has_log = true;
+            view = observe(&context, &links.poll(has_log).await, &departures);
         }
 
         reconcile(raft, &view).await;
@@ -276,21 +264,23 @@ async fn reconcile(raft: &Raft, view: &MembershipView) {
     }
 }
 
-/// Builds the leader's view from Raft's membership, the desired nodes, and the ids with which the
-/// discovered peers answer.
-async fn observe(
-    links: &PeerLinks,
-    metrics: &RaftMetrics<Types>,
-    discovered_peers: &[Peer],
-    desired: &DesiredNodes,
-    leaving: BTreeSet<u64>,
+/// Builds the leader's view from Raft's membership, the desired nodes, and the `reports` of a poll
+/// of the discovered peers.
+fn observe(
+    context: &StoreContext,
+    reports: &[MemberStatus],
+    departures: &Departures,
 ) -> MembershipView {
+    let links = &context.links;
+    let desired = links.desired.borrow().clone();
+    let metrics = context.raft.metrics().borrow_watched().clone();
+
     let membership = metrics.membership_config.membership();
     let mut view = MembershipView {
         leader: links.node,
         voters: membership.voter_ids().collect(),
-        caught_up: caught_up(metrics),
-        leaving,
+        caught_up: caught_up(&metrics),
+        leaving: departures.current(),
         ..MembershipView::default()
     };
     // More than one set of voters means that a change is incomplete.
@@ -309,18 +299,20 @@ async fn observe(
         }
     }
 
-    // This node leads, so it has a log.
-    let has_log = true;
-    for peer in discovered_peers
-        .iter()
-        .filter(|peer| peer.name != links.name)
-    {
-        view.discovered.insert(peer.name.to_string());
-        if let Some(status) = links.hello(peer, has_log).await
-            && may_join(links, &status)
-        {
-            view.reachable.insert(status.name, status.node);
+    let peers = links.peers.borrow();
+    let others = peers.iter().filter(|peer| peer.name != links.name);
+    view.discovered = others.map(|peer| peer.name.to_string()).collect();
+
+    for report in reports {
+        if view.discovered.contains(&report.name) && may_join(links, report) {
+            view.reachable.insert(report.name.clone(), report.node);
         }
+    }
+
+    // While the store awaits peers it rejects requests. Treating only the peers that answer as
+    // discovered keeps their promotion from waiting for one that cannot join.
+    if context.shared.has(ProblemKind::AwaitingPeers) {
+        view.discovered = view.reachable.keys().cloned().collect();
     }
     view
 }

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures::future::join_all;
 use openraft::async_runtime::WatchReceiver as _;
 use slimfaas_platform::clock;
 use slimfaas_platform::workers::{changed_or_pending, send_if_changed};
@@ -65,16 +64,11 @@ async fn poll_peers(inner: &StoreInner) {
     let mut node_state = inner.node.subscribe();
 
     loop {
-        let discovered_peers = peers.borrow_and_update().clone();
-        let has_log = inner.status().has_log;
-        let others = discovered_peers
+        let is_alone = peers
+            .borrow_and_update()
             .iter()
-            .filter(|peer| peer.name != links.name);
-        let responses = join_all(others.map(|peer| links.hello(peer, has_log))).await;
-
-        let is_alone = responses.is_empty();
-        // Peers that did not answer have no report.
-        let reports = responses.into_iter().flatten().collect();
+            .all(|peer| peer.name == links.name);
+        let reports = links.poll(inner.status().has_log).await.into();
         inner.shared.health.reports.send_replace(Some(reports));
 
         let interval = if is_alone {

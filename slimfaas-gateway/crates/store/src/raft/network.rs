@@ -24,11 +24,12 @@ use super::wire;
 use crate::state::tables::TableError;
 use crate::status::ProblemKind;
 
-pub(super) const HEARTBEAT: Duration = Duration::from_millis(100);
+/// Heartbeats take most of the CPU time of an idle gateway.
+pub(super) const HEARTBEAT: Duration = Duration::from_millis(125);
 
 /// Time after a heartbeat for which a follower votes for no other node, and the leader accepts
 /// entries. It is also the timeout of a heartbeat, since a later answer proves nothing.
-pub(super) const LEASE: Duration = Duration::from_millis(280);
+pub(super) const LEASE: Duration = Duration::from_millis(290);
 
 /// Timeout of a call with entries, which includes the peer's sync. A repeated call, which may be too
 /// large for the first timeout, and a vote request get [`CALL_TIMEOUT_MAX`].

@@ -411,7 +411,7 @@ fn config() -> Config {
         cluster_name: "slimfaas".to_owned(),
         heartbeat_interval: millis(HEARTBEAT),
         // A follower starts an election once the leader has been silent for the lease, which is the
-        // maximum, and for a random time in this range: after 390 to 560 ms.
+        // maximum, and for a random time in this range: after 425 to 580 ms.
         election_timeout_min: millis(HEARTBEAT) + 10,
         election_timeout_max: millis(LEASE),
         enable_pre_vote: Some(true),

@@ -570,7 +570,7 @@ fn role_of(me: u64, metrics: &RaftServerMetrics<Types>, shared: &StoreShared) ->
     let membership = metrics.membership_config.membership();
     let leader = leader_id.and_then(|id| membership.get_node(&id));
     Role {
-        leads: leader_id == Some(me),
+        leads: !is_outdated && metrics.state.is_leader(),
         leader: leader.map(|member| member.name.as_str().into()),
         term: metrics.vote.leader_id.term,
         voters: membership.voter_ids().count(),

@@ -120,9 +120,10 @@ enum ProposeAttempt {
 }
 
 impl StoreContext {
-    /// Returns whether this node leads, as far as it knows.
+    /// Returns whether this node leads, as far as it knows. `current_leader` would still name a
+    /// leader that has removed itself.
     pub(super) fn is_leader(&self) -> bool {
-        self.raft.metrics().borrow_watched().current_leader == Some(self.links.node)
+        self.raft.metrics().borrow_watched().state.is_leader()
     }
 
     /// The leader's id and name, if known.

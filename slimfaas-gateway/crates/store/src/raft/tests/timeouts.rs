@@ -315,6 +315,40 @@ async fn a_stopping_leader_leaves_a_successor() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_leader_that_has_removed_itself_does_not_lead_after_a_restart() {
+    let mut cluster = StoreCluster::new();
+    let disks = ["a", "b", "c"].map(|name| (name, SimulatedDisk::default()));
+    let disks = BTreeMap::from(disks);
+    let start = async |cluster: &mut StoreCluster, name: &str| {
+        let started = cluster.start_with(name, |options| {
+            options.writer = DiskWriter::Inline;
+            options.storage = Storage::Backend(disks[name].backend());
+        });
+        started.await;
+    };
+    for name in disks.keys() {
+        start(&mut cluster, name).await;
+    }
+    cluster.until_voters(3).await;
+    let leader = cluster.leader().await;
+    let others: Vec<&str> = disks
+        .keys()
+        .copied()
+        .filter(|name| *name != leader)
+        .collect();
+
+    cluster.scale_to(&others);
+    cluster.stop(&leader).await;
+    for name in others {
+        cluster.kill(name).await;
+    }
+    start(&mut cluster, &leader).await;
+    tokio::time::sleep(Duration::from_secs(1)).await;
+
+    assert!(!cluster.store(&leader).role().borrow().leads);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_returning_follower_starts_no_election() {
     let (cluster, _faults) = start(&["a", "b", "c"], Vec::new()).await;
     let leader = cluster.leader().await;

@@ -221,7 +221,10 @@ fn wait_released(fixture: &Fixture, resource: &str) -> Result<()> {
                         && status["ReleasedRequests"][field].as_u64() > Some(0),
                     "{status}"
                 );
-                Ok(Some(()))
+
+                // The Deployment controller removes a surplus pod a moment after the scale-down.
+                let deployment = fixture.get("deployment", name)?;
+                Ok((deployment["status"]["replicas"] == 1).then_some(()))
             },
         )?;
         wait_frozen(fixture, name)?;

@@ -112,7 +112,8 @@ impl Topology {
         let other = |name: &str| {
             Fixture::empty(name, ClusterAccess::Shared)?.context("the cluster is unavailable")
         };
-        let (served, foreign) = (other("served")?, other("foreign")?);
+        let served = other("served")?;
+        let foreign = other("foreign")?;
         let release = LabelledRelease::of(&fixture);
         release.join(&served)?;
         // One gateway per node, however the pods of other tests load the nodes.
@@ -121,10 +122,8 @@ impl Topology {
             release.values()
         );
         let fixture = fixture.with_chart(2, &values)?;
-        let (nodes, cgroup) = (
-            fixture.cluster.two_nodes()?,
-            fixture.agents().cgroup.clone(),
-        );
+        let nodes = fixture.cluster.two_nodes()?;
+        let cgroup = fixture.agents().cgroup.clone();
         let host = ExternalHost::connect()?;
         let mut topology = Self {
             callers: Vec::new(),
@@ -374,7 +373,8 @@ impl Topology {
         for (kind, node) in connecting {
             let answer = self.caller(&kind, node).actor.read()?;
             let (tried, answered) = answer.split_once(' ').with_context(|| answer.clone())?;
-            let (tried, answered): (u32, u32) = (tried.parse()?, answered.parse()?);
+            let tried: u32 = tried.parse()?;
+            let answered: u32 = answered.parse()?;
             ensure!(
                 tried > 100,
                 "{kind} of node {node} made only {tried} attempts"
@@ -411,7 +411,8 @@ impl ExternalHost {
     const VETH: &str = "sfoutside";
 
     fn connect() -> Result<Self> {
-        let (name, veth) = (Self::NAME, Self::VETH);
+        let name = Self::NAME;
+        let veth = Self::VETH;
         ip(&format!("netns add {name}"))?;
         let host = Self;
         ip(&format!(

@@ -857,9 +857,10 @@ pub(super) const ADVANCED_OPTIONS: &[EnvOption] = &[
     },
     EnvOption {
         names: &["SlimFaas__Limits__IdleUpstreamTimeoutSeconds"],
-        default: "4",
-        doc: "Lifetime of an idle connection to a pod. Shorter than the 5 seconds of Node and \
-              uvicorn, which could otherwise close one while a request is sent.",
+        default: "1",
+        doc: "Lifetime of an idle HTTP/1.1 connection to a pod. Keep it below the server's \
+              keep-alive timeout (2 seconds for Gunicorn, 5 for Node and Uvicorn), or a \
+              POST can get 503 because the server closes its connection at that moment.",
         value: Seconds(0..=HOUR_MS, |draft, time| {
             draft.config.limits.idle_upstream_timeout = time
         }),

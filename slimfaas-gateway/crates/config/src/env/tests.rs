@@ -98,7 +98,7 @@ fn default_limits() -> Limits {
         wake_timeout: None,
         slot_timeout: Duration::from_secs(120),
         connect_timeout: Duration::from_secs(2),
-        idle_upstream_timeout: Duration::from_secs(4),
+        idle_upstream_timeout: Duration::from_secs(1),
     }
 }
 

@@ -212,7 +212,7 @@ fn reports_a_response_timeout() -> Result<()> {
 
 #[test]
 fn reports_a_close_before_the_response() -> Result<()> {
-    let detail = "the function closed the connection before its response";
+    let detail = "the function closed the connection without a valid response";
     for bytes in [
         "",
         "HTTP/1.1 200 OK\r\ncontent-le",

@@ -347,6 +347,43 @@ fn skips_interim_responses() -> Result<()> {
 }
 
 #[test]
+fn a_response_has_at_most_a_hundred_heads() -> Result<()> {
+    let backend = Backend::start(|request| {
+        let interim = request.target()[1..].parse().expect("a number");
+        let interim = "HTTP/1.1 103 Early Hints\r\n\r\n".repeat(interim);
+        keep(&format!("{interim}HTTP/1.1 204 No Content\r\n\r\n"))
+    })?;
+    let gateway = Fixed::at(backend.address).start()?;
+
+    for (interim, status) in [(99, 204), (99, 204), (100, 503), (0, 204)] {
+        let answer = gateway.get(format!("/function/f/{interim}"))?;
+        assert_eq!(answer.status, status, "{interim} interim responses");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_response_with_a_closing_connection_declines_the_rest_of_the_request() -> Result<()> {
+    let backend = Backend::raw(|mut stream, _| {
+        let _sent =
+            stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\nconnection: close\r\n\r\n");
+        // Keep the connection open until the gateway closes it.
+        let _rest = std::io::copy(&mut stream, &mut std::io::sink());
+    })?;
+    let gateway = Fixed::at(backend.address)
+        .set("SlimFaas__Limits__BodyRateGraceSeconds", 3600)
+        .start()?;
+
+    let mut connection = Connection::open(gateway.address)?;
+    connection.send("POST /function/f/x HTTP/1.1\r\nHost: h\r\nContent-Length: 100\r\n\r\nsome")?;
+    assert_eq!(connection.answer()?.status, 200);
+
+    eventually("the function's connection is closed", LIMIT, || {
+        Ok((backend.closed() == 1).then_some(()))
+    })
+}
+
+#[test]
 fn every_port_serves_the_same() -> Result<()> {
     let backend = Backend::start(|request| ok(request.target()))?;
     let second = loopback(reserve_ports(1)?);

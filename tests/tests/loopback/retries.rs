@@ -2,6 +2,7 @@
 //! those of the function's policy.
 
 use std::net::TcpStream;
+use std::sync::Barrier;
 use std::thread::scope;
 use std::time::Duration;
 
@@ -126,6 +127,7 @@ fn retries_idempotent_requests_on_a_stale_connection() -> Result<()> {
     let backend = start_closing_on_reuse()?;
     let gateway = Fixed::new()
         .function("f", format!("http://{}", backend.address), &json!({}))
+        .set("SlimFaas__Limits__IdleUpstreamTimeoutSeconds", 3600)
         .start()?;
     // One connection of the client's, so that one core and its connections serve all of it.
     let mut client = Connection::open(gateway.address)?;
@@ -151,5 +153,55 @@ fn retries_idempotent_requests_on_a_stale_connection() -> Result<()> {
     // Sent twice, a POST could do its work twice.
     assert_eq!(call("POST /function/f/3")?, 503);
     assert_eq!(backend.requests().len(), 4);
+    Ok(())
+}
+
+#[test]
+fn does_not_retry_a_request_whose_response_has_begun() -> Result<()> {
+    let backend = Backend::start(|request| match request.target() {
+        "/first" => ok(""),
+        _ => Reply::Close(b"HTTP/1.1 200 OK\r\ncontent-le".to_vec()),
+    })?;
+    let gateway = Fixed::at(backend.address)
+        .set("SlimFaas__TrafficThreads", 1)
+        .set("SlimFaas__Limits__IdleUpstreamTimeoutSeconds", 3600)
+        .start()?;
+    gateway.get("/function/f/first")?;
+
+    assert_eq!(gateway.get("/function/f/second")?.status, 503);
+    assert_eq!(backend.requests().len(), 2);
+    Ok(())
+}
+
+#[test]
+fn retries_on_a_new_connection() -> Result<()> {
+    const KEPT: usize = 3;
+
+    // The first calls overlap, so that each leaves a connection. All of those turn out to be stale.
+    let overlap = Barrier::new(KEPT);
+    let backend = Backend::start(move |request| {
+        if request.target() == "/first" {
+            overlap.wait();
+        } else if request.connection <= KEPT {
+            return Reply::Close(Vec::new());
+        }
+        ok("")
+    })?;
+    let gateway = Fixed::at(backend.address)
+        .set("SlimFaas__TrafficThreads", 1)
+        .set("SlimFaas__Limits__IdleUpstreamTimeoutSeconds", 3600)
+        .start()?;
+
+    let mut clients = Vec::new();
+    for _ in 0..KEPT {
+        let mut client = Connection::open(gateway.address)?;
+        client.send("GET /function/f/first HTTP/1.1\r\nHost: h\r\n\r\n")?;
+        clients.push(client);
+    }
+    for client in &mut clients {
+        client.answer()?;
+    }
+
+    assert_eq!(gateway.get("/function/f/second")?.status, 200);
     Ok(())
 }

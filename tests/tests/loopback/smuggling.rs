@@ -5,7 +5,7 @@ use anyhow::Result;
 use serde_json::json;
 use slimfaas_tests::wait::eventually;
 
-use super::backend::{Backend, Request, ok};
+use super::backend::{Backend, Request, keep, ok};
 use super::client::{self, Connection};
 use super::gateway::{Fixed, Gateway};
 
@@ -82,6 +82,16 @@ fn ambiguous_framing_reaches_no_function() -> Result<()> {
         (
             "an encoding over another",
             "Transfer-Encoding: chunked\r\nTransfer-Encoding: x\r\n".into(),
+            &chunked,
+        ),
+        (
+            "an encoding under chunks",
+            "Transfer-Encoding: gzip, chunked\r\n".into(),
+            &chunked,
+        ),
+        (
+            "chunks in chunks",
+            "Transfer-Encoding: chunked\r\nTransfer-Encoding: chunked\r\n".into(),
             &chunked,
         ),
         (
@@ -270,6 +280,45 @@ fn does_not_reuse_a_connection_after_a_truncated_body() -> Result<()> {
     Ok(())
 }
 
+#[test]
+fn a_response_with_ambiguous_framing_reaches_no_client() -> Result<()> {
+    const FRAMINGS: [&str; 8] = [
+        "Content-Length: 0\r\nContent-Length: 6",
+        "Content-Length: 0, 6",
+        "Content-Length: 0,",
+        "Content-Length: +0",
+        "Content-Length: 99999999999999999999",
+        "Transfer-Encoding: gzip",
+        "Transfer-Encoding: gzip, chunked",
+        "Transfer-Encoding: chunked\r\nTransfer-Encoding: chunked",
+    ];
+    // Only the first kind of response needs these headers to find its end.
+    const STARTS: [&str; 3] = [
+        "200 OK",
+        "304 Not Modified",
+        "200 OK\r\nTransfer-Encoding: chunked",
+    ];
+
+    let responses: Vec<String> = STARTS
+        .iter()
+        .flat_map(|start| {
+            FRAMINGS.map(|framing| format!("HTTP/1.1 {start}\r\n{framing}\r\n\r\n0\r\n\r\n"))
+        })
+        .collect();
+    let script = responses.clone();
+    let backend = Backend::start(move |request| {
+        let number: usize = request.target()[1..].parse().expect("a number");
+        keep(&script[number])
+    })?;
+    let gateway = Fixed::at(backend.address).start()?;
+
+    for (number, response) in responses.iter().enumerate() {
+        let answer = gateway.get(format!("/function/f/{number}"))?;
+        assert_eq!(answer.status, 503, "{response:?}");
+    }
+    Ok(())
+}
+
 /// A function that sends a surplus response.
 #[test]
 fn a_surplus_response_reaches_no_client() -> Result<()> {
@@ -285,7 +334,7 @@ fn a_surplus_response_reaches_no_client() -> Result<()> {
         } else {
             String::new()
         };
-        super::backend::keep(&(answer(request.target()) + &extra))
+        keep(&(answer(request.target()) + &extra))
     })?;
     let gateway = Fixed::at(backend.address)
         .set("SlimFaas__TrafficThreads", 1)

@@ -31,6 +31,7 @@ use crate::rejection::Rejection;
 use crate::response::body::Body;
 use crate::response::outcome::RequestOutcome;
 use crate::route::Home;
+use crate::upstream::offer::ForwardFailure;
 use crate::wire::headers::is_forwarded;
 
 /// The handler of all requests that are not for a function.
@@ -277,9 +278,11 @@ impl ApiRequest<'_> {
         match memory_grant.unless_revoked(reading).await? {
             Ok(Buffered::Whole(bytes)) => Ok(bytes),
             Ok(Buffered::Larger(_)) => Err(Rejection::BodyTooLarge { limit }.into()),
-            Err(fault) => match fault.rejection() {
-                Some(rejection) => Err(rejection.into()),
-                None => Err(ApiFailure::ClientGone),
+            Err(fault) => match fault.failure() {
+                ForwardFailure::Final(rejection) => Err(rejection.into()),
+                ForwardFailure::Unsent(()) | ForwardFailure::ClientGone => {
+                    Err(ApiFailure::ClientGone)
+                }
             },
         }
     }

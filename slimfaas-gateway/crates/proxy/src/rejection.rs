@@ -297,7 +297,7 @@ pub enum Rejection {
         after: Duration,
     },
     /// The function closed the connection or sent invalid HTTP instead of a response.
-    #[error("the function closed the connection before its response")]
+    #[error("the function closed the connection without a valid response")]
     ResponseFailed,
 }
 

@@ -29,6 +29,11 @@ use crate::response::cors;
 use crate::response::outcome::RequestOutcome;
 use crate::route::router::{self, CompletionReport, EventCall, FunctionCall, Route};
 use crate::route::{self, Home};
+use crate::wire::headers;
+
+const UNKNOWN_CODING: Rejection = Rejection::BadRequest(
+    "the only supported Transfer-Encoding is chunked: use Content-Encoding for compression",
+);
 
 /// The receivers of all requests other than synchronous calls.
 #[derive(Clone)]
@@ -56,8 +61,8 @@ enum AuthorizedRoute<'a> {
 /// `h2_stream` is `None` for HTTP/1.
 ///
 /// A stage rejects a request by turning `route` into an error, which the later stages pass on, so
-/// that the rejection gets CORS headers too. Only a bad host or origin, and a head that exceeds the
-/// budget, end the request at once.
+/// that the rejection gets CORS headers too. Only a bad coding, host or origin, and a head that
+/// exceeds the budget, end the request at once.
 pub(crate) async fn serve_request(
     connection: Rc<Connection>,
     handlers: Rc<Handlers>,
@@ -70,6 +75,10 @@ pub(crate) async fn serve_request(
     let target = router::target_of(&head.uri);
     let body = ClientBody::new(body, version, &connection.activity);
     let outcome = RequestOutcome::begin(&connection, &head, target.path());
+
+    if headers::has_unknown_coding(&head.headers) {
+        return outcome.reject(UNKNOWN_CODING);
+    }
 
     // Route by host name and path.
     let function_host = match check_host(&connection, &head) {
@@ -449,5 +458,26 @@ fn announce_close(connection: &Connection, response: &mut Response<Body>, versio
         response
             .headers_mut()
             .insert(header::CONNECTION, HeaderValue::from_static("close"));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+
+    #[test]
+    fn detached_values_do_not_pin_their_buffer() {
+        let buffer = Bytes::from(b"value of a large buffer".to_vec());
+        let mut value = HeaderValue::from_maybe_shared(buffer.slice(..5)).unwrap();
+        value.set_sensitive(true);
+        let mut headers = HeaderMap::from_iter([(header::ETAG, value)]);
+
+        detach_values(&mut headers);
+
+        assert!(buffer.is_unique());
+        assert_eq!(headers[header::ETAG], "value");
+        assert!(headers[header::ETAG].is_sensitive());
     }
 }

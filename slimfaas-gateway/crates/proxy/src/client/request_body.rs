@@ -22,6 +22,7 @@ use super::timeouts::ConnectionActivity;
 use crate::budget::Exhausted;
 use crate::budget::body::Buffer;
 use crate::rejection::Rejection;
+use crate::upstream::offer::ForwardFailure;
 use crate::wire::headers::clean_trailers;
 
 /// A request's body as the client sends it.
@@ -125,13 +126,13 @@ impl BodyFault {
         std::error::Error::source(error)?.downcast_ref()
     }
 
-    /// Returns the rejection for the client, or `None` if no client is waiting for a response.
-    pub(crate) fn rejection(&self) -> Option<Rejection> {
+    /// Returns the failure of the request that has this body.
+    pub(crate) fn failure<R>(&self) -> ForwardFailure<R> {
         match self {
-            Self::TooLarge(limit) => Some(Rejection::BodyTooLarge { limit: *limit }),
-            Self::TooSlow => Some(Rejection::BodyTooSlow),
-            Self::NoMemory(_) => Some(Rejection::BuffersFull),
-            Self::Client(_) | Self::Stored(_) | Self::Cancelled => None,
+            Self::TooLarge(limit) => Rejection::BodyTooLarge { limit: *limit }.into(),
+            Self::TooSlow => Rejection::BodyTooSlow.into(),
+            Self::NoMemory(_) => Rejection::BuffersFull.into(),
+            Self::Client(_) | Self::Stored(_) | Self::Cancelled => ForwardFailure::ClientGone,
         }
     }
 }
@@ -139,9 +140,9 @@ impl BodyFault {
 /// Follows an upload, which hyper's client runs in another task without reporting its end. Dropping
 /// the note cancels the upload at its next frame.
 ///
-/// The channel carries the [`BodyFault::rejection`] of a failed body, and closes without a value
-/// once hyper has dropped the body. A request without a body has none.
-pub(crate) struct UploadNote(Option<oneshot::Receiver<Option<Rejection>>>);
+/// The channel carries the failure of a body, and closes without a value once hyper has dropped the
+/// body. A request without a body has none.
+pub(crate) struct UploadNote(Option<oneshot::Receiver<ForwardFailure>>);
 
 impl UploadNote {
     pub(crate) fn has_body(&self) -> bool {
@@ -152,8 +153,8 @@ impl UploadNote {
         self.0.as_ref().is_some_and(|fault| !fault.is_empty())
     }
 
-    /// Returns the [`BodyFault::rejection`] if the body has failed.
-    pub(crate) fn take_fault(&mut self) -> Option<Option<Rejection>> {
+    /// Returns the request's failure if its body has failed.
+    pub(crate) fn take_failure(&mut self) -> Option<ForwardFailure> {
         self.0.as_mut()?.try_recv().ok()
     }
 
@@ -163,7 +164,7 @@ impl UploadNote {
             return false;
         };
         // A fault stays in the channel for `fails`.
-        !fault.is_empty() || fault.try_recv() == Err(TryRecvError::Empty)
+        !fault.is_empty() || matches!(fault.try_recv(), Err(TryRecvError::Empty))
     }
 
     /// Waits until hyper has dropped the body, and returns whether it has failed.
@@ -201,79 +202,55 @@ impl BodyLimits {
 pub(crate) enum Buffered {
     Whole(Bytes),
     /// The body exceeds the limit. It still starts with what was buffered.
-    Larger(Box<RequestBody>),
+    Larger(RequestBody),
 }
 
-/// A request body as it is sent to the function.
+/// A request body as it is sent to the function. It is small, because hyper copies it with its
+/// request through a channel.
+#[derive(Default)]
 pub(crate) struct RequestBody {
-    /// The unread rest from the client; `None` if the whole body is in `ahead` or in a file.
-    incoming: Option<ClientBody>,
-    stored: Option<Box<FileBody>>,
     /// Data that is buffered and not sent yet.
     ahead: Bytes,
-    /// Trailers that arrived while buffering.
-    trailers: Option<Frame<Bytes>>,
-    limits: BodyLimits,
-    read: u64,
-    /// Time spent waiting for the client; `None` until the first wait.
-    wait: Option<BodyWait>,
+    /// The source of what follows `ahead`; `None` if that is the whole body.
+    rest: Option<BodySource>,
     /// The sender of an [`UploadNote`].
-    note: Option<oneshot::Sender<Option<Rejection>>>,
+    note: Option<oneshot::Sender<ForwardFailure>>,
 }
 
-/// Time that the gateway has waited for the client. Time spent waiting for the function does not
-/// count.
-struct BodyWait {
-    waited: Duration,
-    waiting_since: Option<Instant>,
-    next_check: Pin<Box<Sleep>>,
+enum BodySource {
+    Client(Box<LimitedBody>),
+    File(Box<FileBody>),
 }
 
 impl RequestBody {
+    /// A body that is read from the client within `limits`.
     pub(crate) fn new(incoming: ClientBody, limits: BodyLimits) -> Self {
-        let incoming = Some(incoming);
+        if incoming.is_end_stream() {
+            return Self::default();
+        }
+
+        let body = Box::new(LimitedBody::new(incoming, limits));
         Self {
-            incoming,
-            stored: None,
-            ahead: Bytes::new(),
-            trailers: None,
-            limits,
-            read: 0,
-            wait: None,
-            note: None,
+            rest: Some(BodySource::Client(body)),
+            ..Self::default()
         }
     }
 
     /// A body that is in memory.
     pub(crate) fn of(bytes: Bytes) -> Self {
-        let limits = BodyLimits {
-            bytes: u64::MAX,
-            bytes_per_second: 0,
-            grace: Duration::MAX,
-        };
         Self {
-            incoming: None,
-            stored: None,
             ahead: bytes,
-            trailers: None,
-            limits,
-            read: 0,
-            wait: None,
-            note: None,
+            ..Self::default()
         }
     }
 
     /// A body that consists of the first `bytes` of a file.
     pub(crate) fn stored(file: std::fs::File, bytes: u64) -> Self {
+        let body = Box::new(FileBody::new(file, bytes));
         Self {
-            stored: Some(Box::new(FileBody::new(file, bytes))),
-            ..Self::of(Bytes::new())
+            rest: Some(BodySource::File(body)),
+            ..Self::default()
         }
-    }
-
-    /// Moves the body out, and leaves an empty one.
-    pub(crate) fn take(&mut self) -> Self {
-        std::mem::replace(self, Self::of(Bytes::new()))
     }
 
     /// Buffers the whole body if it has at most `limit` bytes.
@@ -283,12 +260,14 @@ impl RequestBody {
         buffer: &mut Buffer,
     ) -> Result<Buffered, BodyFault> {
         self.read_ahead(limit, buffer).await?;
-        // Trailers end a body; stored bodies have none.
-        let is_whole = self.is_fully_buffered() || self.trailers.is_some();
-        if is_whole {
+
+        // Trailers end a body, and are not stored with it.
+        let has_trailers =
+            matches!(&self.rest, Some(BodySource::Client(body)) if body.trailers.is_some());
+        if self.is_fully_buffered() || has_trailers {
             Ok(Buffered::Whole(self.ahead))
         } else {
-            Ok(Buffered::Larger(Box::new(self)))
+            Ok(Buffered::Larger(self))
         }
     }
 
@@ -297,7 +276,7 @@ impl RequestBody {
         if !self.ahead.is_empty() {
             return Ok(Some(std::mem::take(&mut self.ahead)));
         }
-        let frame = poll_fn(|cx| self.poll_incoming(cx)).await.transpose()?;
+        let frame = poll_fn(|cx| self.poll_rest(cx)).await.transpose()?;
         Ok(frame.and_then(|frame| frame.into_data().ok()))
     }
 
@@ -319,7 +298,7 @@ impl RequestBody {
 
     /// Returns whether the client's body was read to its end, so that `duplicate` can copy it.
     pub(crate) fn is_fully_buffered(&self) -> bool {
-        self.incoming.is_none()
+        !matches!(self.rest, Some(BodySource::Client(_)))
     }
 
     /// Reads data into `self.ahead` until it ends or exceeds `limit` bytes, and charges the memory
@@ -360,18 +339,22 @@ impl RequestBody {
         Ok(())
     }
 
-    /// Reads the next data. Returns `None` at the end of the body, or at its trailers, which are
-    /// kept for later.
+    /// Reads the client's next data. Returns `None` at the end of the body, or at its trailers,
+    /// which are kept for later.
     fn poll_data_ahead(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, BodyFault>> {
-        let frame = ready!(self.poll_incoming(cx)).transpose()?;
+        let Some(BodySource::Client(body)) = &mut self.rest else {
+            return Poll::Ready(Ok(None));
+        };
+
+        let frame = ready!(body.poll_frame(cx)).transpose()?;
         let data = match frame.map(Frame::into_data) {
             Some(Ok(data)) => Some(data),
             Some(Err(trailers)) => {
-                self.trailers = Some(trailers);
+                body.trailers = Some(trailers);
                 None
             }
             None => {
-                self.incoming = None;
+                self.rest = None;
                 None
             }
         };
@@ -380,13 +363,125 @@ impl RequestBody {
 
     /// Copies a body that is empty, completely buffered, or in a file.
     pub(crate) fn duplicate(&self) -> Self {
-        let is_whole = self.incoming.as_ref().is_none_or(HttpBody::is_end_stream);
-        debug_assert!(is_whole, "only a whole body can be copied");
-
+        let rest = match &self.rest {
+            Some(BodySource::File(file)) => Some(BodySource::File(Box::new(file.duplicate()))),
+            Some(BodySource::Client(body)) => {
+                debug_assert!(body.is_end_stream(), "only a whole body can be copied");
+                None
+            }
+            None => None,
+        };
         Self {
-            stored: self.stored.as_ref().map(|file| Box::new(file.duplicate())),
+            rest,
             ..Self::of(self.ahead.clone())
         }
+    }
+
+    /// Reads the next frame that follows `self.ahead`.
+    fn poll_rest(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyFault>>> {
+        match &mut self.rest {
+            Some(BodySource::Client(body)) => body.poll_frame(cx),
+            Some(BodySource::File(file)) => Pin::new(file).poll_frame(cx),
+            None => Poll::Ready(None),
+        }
+    }
+}
+
+impl HttpBody for RequestBody {
+    type Data = Bytes;
+    type Error = BodyFault;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BodyFault>>> {
+        let this = self.get_mut();
+        if !this.ahead.is_empty() {
+            return Poll::Ready(Some(Ok(Frame::data(std::mem::take(&mut this.ahead)))));
+        }
+        if this.note.as_ref().is_some_and(oneshot::Sender::is_closed) {
+            return Poll::Ready(Some(Err(BodyFault::Cancelled)));
+        }
+
+        let frame = this.poll_rest(cx);
+        if let Poll::Ready(Some(Err(fault))) = &frame
+            && let Some(note) = this.note.take()
+        {
+            let _ = note.send(fault.failure());
+        }
+        frame
+    }
+
+    fn is_end_stream(&self) -> bool {
+        let has_rest = match &self.rest {
+            Some(BodySource::Client(body)) => !body.is_end_stream(),
+            Some(BodySource::File(file)) => !file.is_end_stream(),
+            None => false,
+        };
+        self.ahead.is_empty() && !has_rest
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        let ahead = self.ahead.len() as u64;
+        match &self.rest {
+            Some(BodySource::Client(body)) if ahead == 0 => body.incoming.size_hint(),
+            // `Content-Length` has the length of the whole body, if it is known.
+            Some(BodySource::Client(_)) => SizeHint::default(),
+            Some(BodySource::File(file)) => SizeHint::with_exact(ahead + file.left),
+            None => SizeHint::with_exact(ahead),
+        }
+    }
+}
+
+/// The unread rest of a client's body, which fails if it is too large or too slow.
+struct LimitedBody {
+    incoming: ClientBody,
+    /// Trailers that arrived while buffering.
+    trailers: Option<Frame<Bytes>>,
+    limits: BodyLimits,
+    read: u64,
+    /// Time spent waiting for the client; `None` until the first wait.
+    wait: Option<BodyWait>,
+}
+
+/// Time that the gateway has waited for the client. Time spent waiting for the function does not
+/// count.
+struct BodyWait {
+    waited: Duration,
+    waiting_since: Option<Instant>,
+    next_check: Pin<Box<Sleep>>,
+}
+
+impl LimitedBody {
+    fn new(incoming: ClientBody, limits: BodyLimits) -> Self {
+        Self {
+            incoming,
+            trailers: None,
+            limits,
+            read: 0,
+            wait: None,
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.trailers.is_none() && self.incoming.is_end_stream()
+    }
+
+    fn poll_frame(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BodyFault>>> {
+        if let Some(trailers) = self.trailers.take() {
+            return Poll::Ready(Some(Ok(trailers)));
+        }
+
+        let frame = match Pin::new(&mut self.incoming).poll_frame(cx) {
+            Poll::Ready(Some(frame)) => frame.map_err(BodyFault::Client)?,
+            Poll::Ready(None) => return Poll::Ready(None),
+            Poll::Pending => return self.poll_too_slow(cx).map(|fault| Some(Err(fault))),
+        };
+        self.stop_waiting();
+        Poll::Ready(Some(self.accept_frame(frame)))
     }
 
     /// Resolves when the body has been slower than the limit for longer than the grace period.
@@ -417,28 +512,6 @@ impl RequestBody {
             cx.waker().wake_by_ref();
         }
         Poll::Pending
-    }
-
-    /// Reads the next frame from the client or the body file. The size and rate limits apply only
-    /// to the client.
-    fn poll_incoming(
-        &mut self,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, BodyFault>>> {
-        let Some(incoming) = &mut self.incoming else {
-            return match &mut self.stored {
-                Some(file) => Pin::new(file).poll_frame(cx),
-                None => Poll::Ready(None),
-            };
-        };
-
-        let frame = match Pin::new(incoming).poll_frame(cx) {
-            Poll::Ready(Some(frame)) => frame.map_err(BodyFault::Client)?,
-            Poll::Ready(None) => return Poll::Ready(None),
-            Poll::Pending => return self.poll_too_slow(cx).map(|fault| Some(Err(fault))),
-        };
-        self.stop_waiting();
-        Poll::Ready(Some(self.accept_frame(frame)))
     }
 
     /// Sanitizes trailers, and counts data against the size limit.
@@ -542,53 +615,6 @@ impl HttpBody for FileBody {
 
     fn size_hint(&self) -> SizeHint {
         SizeHint::with_exact(self.left)
-    }
-}
-
-impl HttpBody for RequestBody {
-    type Data = Bytes;
-    type Error = BodyFault;
-
-    fn poll_frame(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, BodyFault>>> {
-        let this = self.get_mut();
-        if !this.ahead.is_empty() {
-            return Poll::Ready(Some(Ok(Frame::data(std::mem::take(&mut this.ahead)))));
-        }
-        if let Some(trailers) = this.trailers.take() {
-            return Poll::Ready(Some(Ok(trailers)));
-        }
-        if this.note.as_ref().is_some_and(oneshot::Sender::is_closed) {
-            return Poll::Ready(Some(Err(BodyFault::Cancelled)));
-        }
-
-        let frame = this.poll_incoming(cx);
-        if let Poll::Ready(Some(Err(fault))) = &frame
-            && let Some(note) = this.note.take()
-        {
-            let _ = note.send(fault.rejection());
-        }
-        frame
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.ahead.is_empty()
-            && self.trailers.is_none()
-            && self.incoming.as_ref().is_none_or(HttpBody::is_end_stream)
-            && self.stored.as_ref().is_none_or(|stored| stored.left == 0)
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        match &self.incoming {
-            Some(incoming) if self.ahead.is_empty() => incoming.size_hint(),
-            // `Content-Length` has the length of the whole body, if it is known.
-            Some(_) => SizeHint::default(),
-            None => SizeHint::with_exact(
-                self.ahead.len() as u64 + self.stored.as_ref().map_or(0, |stored| stored.left),
-            ),
-        }
     }
 }
 

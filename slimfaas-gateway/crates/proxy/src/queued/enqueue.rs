@@ -618,7 +618,7 @@ impl PreparedCall<'_> {
         let read_and_store = async {
             // A body that is declared large is not read before the upload has been accepted.
             let buffered = if needs_file(self.length) {
-                Buffered::Larger(Box::new(body))
+                Buffered::Larger(body)
             } else {
                 body.buffer_up_to(LOGGED_BODY_BYTES_MAX, &mut buffer)
                     .await?
@@ -640,7 +640,7 @@ impl PreparedCall<'_> {
     /// Stores a request with its body in a file.
     async fn upload(
         self,
-        mut body: Box<RequestBody>,
+        mut body: RequestBody,
         buffer: Buffer,
     ) -> Result<Receipt, ForwardFailure> {
         let function = Arc::clone(&self.request.function);

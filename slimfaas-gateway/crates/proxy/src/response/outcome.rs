@@ -180,9 +180,8 @@ impl RequestOutcome {
         self.is_recorded = true;
         let now = clock::now();
         let took = now.duration_since(self.started);
-        self.connection
-            .activity
-            .request_ended(Tick::of(now), self.version);
+        let tick = Tick::of(now);
+        self.connection.activity.request_ended(tick, self.version);
 
         let stats = &self.connection.core.gateway.stats;
         stats.in_progress.fetch_sub(1, Ordering::Relaxed);
@@ -190,10 +189,9 @@ impl RequestOutcome {
         if let Some(function) = &self.function {
             // A passive call does not reset the function's idle timer.
             if !self.is_passive {
-                function.live.calls.note_call(Tick::of(now));
+                function.live.calls.note_call(tick);
             }
-            self.connection
-                .count_call(function, self.status, Tick::of(now));
+            self.connection.count_call(function, self.status, tick);
         }
 
         match end {

@@ -1,10 +1,10 @@
 //! HTTP/1.1 with hyper's client: one request at a time on each connection of the pool.
 
-use std::io;
+use std::mem;
 use std::rc::Rc;
 
-use http::{HeaderMap, HeaderValue, Method, Request, Response, Version, header, request};
-use hyper::body::{Body as _, Incoming};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, Version, header, request, response};
+use hyper::body::Body as _;
 use slimfaas_registry::view::Endpoint;
 
 use super::h1_connection::H1Connection;
@@ -13,6 +13,7 @@ use super::pool::{BusyConnection, Pool};
 use super::response::{FunctionBody, failure_of};
 use crate::client::request_body::RequestBody;
 use crate::rejection::Rejection;
+use crate::wire::headers;
 
 /// Sets `Host`, and replaces the client's framing by that of `body`.
 pub(super) fn prepare(
@@ -56,9 +57,9 @@ fn may_ignore_body(endpoint: &Endpoint, method: &Method) -> bool {
 /// Sends a request that [`prepare`] has prepared, and waits for the head of the response. If it
 /// stays unsent, `head` and `body` are intact.
 ///
-/// The server may have closed a pooled connection. The request then moves to the next connection:
-/// always if hyper has not begun to send it, and otherwise once if it is idempotent (RFC 9110 §9.2.2) and
-/// has no body. A failure on a new connection is final.
+/// The server may have closed a pooled connection. A request that hyper has not begun to send then
+/// moves to the next one. Any other is resent on a new connection, if it is idempotent (RFC 9110
+/// §9.2.2), has no body, and has got no byte of a response. A failure on a new connection is final.
 pub(super) async fn send(
     pool: &Rc<Pool>,
     endpoint: &Endpoint,
@@ -69,7 +70,12 @@ pub(super) async fn send(
     let mut may_have_been_received = false;
 
     loop {
-        let pooled = pool.take(endpoint.id);
+        // Whatever has closed one pooled connection may have closed the others too.
+        let pooled = if may_have_been_received {
+            None
+        } else {
+            pool.take(endpoint.id)
+        };
         let is_reused = pooled.is_some();
         let connection = match pooled {
             Some(connection) => Some(connection),
@@ -80,21 +86,26 @@ pub(super) async fn send(
             break;
         };
 
-        let may_resend = is_reused && is_repeatable && !may_have_been_received;
+        let may_resend = is_reused && is_repeatable;
         let mut note = body.note();
-        let mut request = Request::new(body.take());
+        let mut request = Request::new(mem::take(body));
         *request.method_mut() = head.method.clone();
         *request.uri_mut() = head.uri.clone();
         *request.headers_mut() = if may_resend {
             head.headers.clone()
         } else {
-            std::mem::take(&mut head.headers)
+            mem::take(&mut head.headers)
         };
 
         let mut error = match connection.send(request).await {
             Ok(response) => {
-                let (head, incoming, connection) = accept(response, connection, pool, endpoint)?;
-                return Ok((head, FunctionBody::http1(incoming, note, connection)));
+                let (mut response, incoming) = response.into_parts();
+                let connection = accept(&response, &head.method, connection, pool, endpoint)?;
+
+                // Clients close the connection after a response of an older version.
+                response.version = Version::HTTP_11;
+                let body = FunctionBody::http1(incoming, note, connection);
+                return Ok((Response::from_parts(response, ()), body));
             }
             Err(error) => error,
         };
@@ -106,7 +117,7 @@ pub(super) async fn send(
             if !is_reused {
                 break;
             }
-        } else if may_resend && is_disconnect(error.error()) {
+        } else if may_resend && !connection.has_response_begun() {
             may_have_been_received = true;
         } else {
             return Err(failure_of(error.error(), &mut note));
@@ -120,48 +131,81 @@ pub(super) async fn send(
     Err(ForwardFailure::Unsent(()))
 }
 
-/// Returns whether the server has closed or reset the connection, instead of sending invalid HTTP.
-fn is_disconnect(error: &hyper::Error) -> bool {
-    let source = std::error::Error::source(error);
-    error.is_incomplete_message() || source.is_some_and(|source| source.is::<io::Error>())
-}
-
-/// Checks the framing of a response, and decides whether its connection may be reused.
+/// Checks the framing of the response to a request with `method`, and decides what becomes of its
+/// connection.
 fn accept(
-    response: Response<Incoming>,
+    response: &response::Parts,
+    method: &Method,
     connection: H1Connection,
     pool: &Rc<Pool>,
     endpoint: &Endpoint,
-) -> Result<(Response<()>, Incoming, BusyConnection), Rejection> {
+) -> Result<BusyConnection, Rejection> {
     if connection.is_flooded() {
         return Err(Rejection::ResponseFailed);
     }
+    let framing = Framing::of(&response.headers)?;
 
-    let (mut head, incoming) = response.into_parts();
-    let is_chunked = is_chunked(&head.headers)?;
-
-    // An intermediary may have used the length instead of the chunks.
-    let is_ambiguous = is_chunked && head.headers.contains_key(header::CONTENT_LENGTH);
     // After a response of HTTP/1.0, hyper would use that version, and omit chunked bodies.
-    let home = if is_ambiguous || head.version != Version::HTTP_11 {
-        None
-    } else {
+    let home = if framing.allows_reuse() && response.version == Version::HTTP_11 {
         Some((Rc::clone(pool), endpoint.id))
+    } else {
+        None
     };
 
-    // Clients close the connection after a response of an older version.
-    head.version = Version::HTTP_11;
-    let connection = BusyConnection { connection, home };
-    Ok((Response::from_parts(head, ()), incoming, connection))
+    // A server that was asked to close the connection may still read the body.
+    let declines_upload = framing.closes && !may_ignore_body(endpoint, method);
+    Ok(BusyConnection {
+        connection,
+        home,
+        declines_upload,
+    })
 }
 
-/// Fails for any other transfer coding, which would reach the client without the header that names
-/// it.
-fn is_chunked(headers: &HeaderMap) -> Result<bool, Rejection> {
-    let mut codings = headers.get_all(header::TRANSFER_ENCODING).iter();
-    match (codings.next(), codings.next()) {
-        (None, _) => Ok(false),
-        (Some(coding), None) if coding.as_bytes().eq_ignore_ascii_case(b"chunked") => Ok(true),
-        (Some(_), _) => Err(Rejection::ResponseFailed),
+/// What the headers of a response say about its end, and about that of its connection.
+#[derive(Default)]
+struct Framing {
+    has_coding: bool,
+    length: Option<u64>,
+    closes: bool,
+}
+
+impl Framing {
+    /// Fails for an unknown transfer coding, and for an invalid length, which hyper checks only if
+    /// the body's end depends on it.
+    fn of(headers: &HeaderMap) -> Result<Self, Rejection> {
+        let mut framing = Self::default();
+        for (name, value) in headers {
+            if name == header::CONTENT_LENGTH {
+                framing.add_lengths(value)?;
+            } else if name == header::CONNECTION {
+                let mut options = headers::items(value);
+                framing.closes |= options.any(|option| option.eq_ignore_ascii_case("close"));
+            } else if name == header::TRANSFER_ENCODING {
+                framing.has_coding = true;
+            }
+        }
+
+        if framing.has_coding && headers::has_unknown_coding(headers) {
+            return Err(Rejection::ResponseFailed);
+        }
+        Ok(framing)
+    }
+
+    /// Some proxies make a list of repeated lengths, which must all be equal (RFC 9110 §8.6).
+    fn add_lengths(&mut self, value: &HeaderValue) -> Result<(), Rejection> {
+        for item in value.as_bytes().split(|byte| *byte == b',') {
+            let length =
+                headers::parse_length(item.trim_ascii()).ok_or(Rejection::ResponseFailed)?;
+            if *self.length.get_or_insert(length) != length {
+                return Err(Rejection::ResponseFailed);
+            }
+        }
+        Ok(())
+    }
+
+    fn allows_reuse(&self) -> bool {
+        // An intermediary may have used the length instead of the chunks.
+        let is_ambiguous = self.has_coding && self.length.is_some();
+        !self.closes && !is_ambiguous
     }
 }

@@ -3,7 +3,7 @@
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::task::{Context, Poll};
 
 use http::{Request, Response};
@@ -28,12 +28,20 @@ const INFORMATIONAL_MAX: u32 = HEADS_MAX as u32 - 1;
 pub(super) struct H1Connection {
     sender: SendRequest<RequestBody>,
     task: AbortHandle,
-    /// The 1xx responses to the present request.
-    informational: Arc<AtomicU32>,
+    progress: Arc<ResponseProgress>,
     expires: Option<Instant>,
     /// The limit of hyper's buffers, and so of a response head, in bytes.
     buffer_bytes: usize,
     _counted: GaugeGuard,
+}
+
+/// What has arrived of the response to the present request. It is atomic because hyper requires its
+/// stream and its callback to be `Send`.
+#[derive(Default)]
+struct ResponseProgress {
+    has_begun: AtomicBool,
+    /// The number of 1xx responses.
+    informational: AtomicU32,
 }
 
 impl H1Connection {
@@ -47,9 +55,14 @@ impl H1Connection {
         expires: Option<Instant>,
         counted: GaugeGuard,
     ) -> hyper::Result<Self> {
+        let progress = Arc::<ResponseProgress>::default();
+        let stream = FunctionStream {
+            stream,
+            progress: Arc::clone(&progress),
+        };
         let (sender, driver) = http1::Builder::new()
             .max_buf_size(buffer_bytes)
-            .handshake(TokioIo::new(IgnoreWriteErrors(stream)))
+            .handshake(TokioIo::new(stream))
             .await?;
 
         // The request or its body reports an error of the connection.
@@ -57,7 +70,7 @@ impl H1Connection {
         Ok(Self {
             sender,
             task: task.abort_handle(),
-            informational: Arc::default(),
+            progress,
             expires,
             buffer_bytes,
             _counted: counted,
@@ -78,8 +91,14 @@ impl H1Connection {
         &mut self,
         mut request: Request<RequestBody>,
     ) -> impl Future<Output = Result<Response<Incoming>, TrySendError<Request<RequestBody>>>> {
+        self.progress.has_begun.store(false, Ordering::Relaxed);
         self.limit_informational_responses(&mut request);
         self.sender.try_send_request(request)
+    }
+
+    /// Returns whether a byte has arrived since the present request was sent.
+    pub(super) fn has_response_begun(&self) -> bool {
+        self.progress.has_begun.load(Ordering::Relaxed)
     }
 
     /// Returns whether both sides have finished the exchange, and keep the connection open.
@@ -103,11 +122,11 @@ impl H1Connection {
     /// Closes the connection if the response to `request` begins with too many 1xx heads.
     fn limit_informational_responses(&self, request: &mut Request<RequestBody>) {
         let task = self.task.clone();
-        let informational = Arc::clone(&self.informational);
-        informational.store(0, Ordering::Relaxed);
+        let progress = Arc::clone(&self.progress);
+        progress.informational.store(0, Ordering::Relaxed);
 
         hyper::ext::on_informational(request, move |_head| {
-            if informational.fetch_add(1, Ordering::Relaxed) >= INFORMATIONAL_MAX {
+            if progress.informational.fetch_add(1, Ordering::Relaxed) >= INFORMATIONAL_MAX {
                 task.abort();
             }
         });
@@ -116,7 +135,7 @@ impl H1Connection {
     /// Returns whether the present response began with too many 1xx heads. hyper parses all that it
     /// has read before it notices that the connection was closed for that.
     pub(super) fn is_flooded(&self) -> bool {
-        self.informational.load(Ordering::Relaxed) > INFORMATIONAL_MAX
+        self.progress.informational.load(Ordering::Relaxed) > INFORMATIONAL_MAX
     }
 }
 
@@ -126,28 +145,39 @@ impl Drop for H1Connection {
     }
 }
 
-/// A stream that discards what it cannot write. A server may respond, for example with 413, and
-/// close the connection without reading the body. hyper would report the failed write instead of
-/// that response. Reading still notices that the connection has ended.
-struct IgnoreWriteErrors(UpstreamStream);
+/// The stream of a connection. It records the beginning of a response, and discards what it cannot
+/// write.
+///
+/// A server may respond, for example with 413, and close the connection without reading the body.
+/// hyper would report the failed write instead of that response. Reading still notices that the
+/// connection has ended.
+struct FunctionStream {
+    stream: UpstreamStream,
+    progress: Arc<ResponseProgress>,
+}
 
-impl AsyncRead for IgnoreWriteErrors {
+impl AsyncRead for FunctionStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_read(cx, buf)
+        let filled_before = buf.filled().len();
+        let read = Pin::new(&mut self.stream).poll_read(cx, buf);
+        if buf.filled().len() > filled_before {
+            self.progress.has_begun.store(true, Ordering::Relaxed);
+        }
+        read
     }
 }
 
-impl AsyncWrite for IgnoreWriteErrors {
+impl AsyncWrite for FunctionStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
-        let written = Pin::new(&mut self.0).poll_write(cx, buf);
+        let written = Pin::new(&mut self.stream).poll_write(cx, buf);
         written.map(|written| Ok(written.unwrap_or(buf.len())))
     }
 
@@ -157,7 +187,7 @@ impl AsyncWrite for IgnoreWriteErrors {
         bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let length = |_error| bufs.iter().map(|buf| buf.len()).sum();
-        let written = Pin::new(&mut self.0).poll_write_vectored(cx, bufs);
+        let written = Pin::new(&mut self.stream).poll_write_vectored(cx, bufs);
         written.map(|written| Ok(written.unwrap_or_else(length)))
     }
 
@@ -166,10 +196,12 @@ impl AsyncWrite for IgnoreWriteErrors {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_flush(cx).map(|_ignored| Ok(()))
+        Pin::new(&mut self.stream)
+            .poll_flush(cx)
+            .map(|_ignored| Ok(()))
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_shutdown(cx)
+        Pin::new(&mut self.stream).poll_shutdown(cx)
     }
 }

@@ -1,6 +1,7 @@
 //! HTTP/2 over TLS or with prior knowledge (gRPC): one connection per core and endpoint, shared by
 //! its requests.
 
+use std::mem;
 use std::rc::Rc;
 
 use http::uri::{Parts, Scheme};
@@ -87,7 +88,7 @@ async fn send_on(
     // hyper takes the request, and returns it if nothing was sent.
     let mut note = body.note();
     let (placeholder, ()) = Request::new(()).into_parts();
-    let request = Request::from_parts(std::mem::replace(head, placeholder), body.take());
+    let request = Request::from_parts(mem::replace(head, placeholder), mem::take(body));
 
     let mut error = match sender.try_send_request(request).await {
         Ok(response) => {

@@ -86,13 +86,8 @@ impl ForwardFailure {
 
 impl<R> From<BodyFault> for ForwardFailure<R> {
     fn from(fault: BodyFault) -> Self {
-        body_failure(fault.rejection())
+        fault.failure()
     }
-}
-
-/// Converts the result of [`BodyFault::rejection`].
-pub(super) fn body_failure<R>(rejection: Option<Rejection>) -> ForwardFailure<R> {
-    rejection.map_or(ForwardFailure::ClientGone, ForwardFailure::Final)
 }
 
 impl<R> From<Rejection> for ForwardFailure<R> {

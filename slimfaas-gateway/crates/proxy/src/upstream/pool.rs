@@ -31,6 +31,10 @@ pub(crate) struct PoolLimits {
 /// Number of sweeps for idle connections per idle timeout.
 const SWEEPS: u32 = 8;
 
+/// An HTTP/2 connection is kept for this many idle timeouts. Its server announces the end with
+/// GOAWAY, so a request cannot be lost to that.
+const SHARED_IDLE_TIMEOUTS: u32 = 4;
+
 /// Time for which other endpoints are preferred after a refused connection.
 const AVOIDED_AFTER_REFUSAL: Duration = Duration::from_secs(1);
 
@@ -69,6 +73,8 @@ pub(super) struct BusyConnection {
     /// The pool that the connection returns to, and the id of its endpoint; `None` if it must not
     /// be reused.
     pub(super) home: Option<(Rc<Pool>, u64)>,
+    /// The server has declined the rest of the request with `Connection: close`.
+    pub(super) declines_upload: bool,
 }
 
 impl BusyConnection {
@@ -246,9 +252,10 @@ impl Pool {
         });
         self.idle.set(idle.values().map(Vec::len).sum());
 
+        let timeout = SHARED_IDLE_TIMEOUTS * self.limits.idle_timeout;
         let mut shared = self.h2.borrow_mut();
         shared.retain(|_, shared| {
-            !shared.sender.is_closed() && now.duration_since(shared.used) < self.limits.idle_timeout
+            !shared.sender.is_closed() && now.duration_since(shared.used) < timeout
         });
 
         !idle.is_empty() || !shared.is_empty()

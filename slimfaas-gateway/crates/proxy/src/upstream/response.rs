@@ -12,7 +12,7 @@ use slimfaas_model::queue::delivery;
 use slimfaas_platform::clock;
 use tokio::sync::mpsc;
 
-use super::offer::{ForwardFailure, body_failure};
+use super::offer::ForwardFailure;
 use super::pool::BusyConnection;
 use crate::client::request_body::{BodyFault, UploadNote};
 use crate::rejection::Rejection;
@@ -92,11 +92,11 @@ pub enum ResponseFault {
 
 /// Attributes a failed request to its body if that has failed, and otherwise to the function.
 pub(super) fn failure_of(error: &hyper::Error, note: &mut UploadNote) -> ForwardFailure {
-    if let Some(rejection) = note.take_fault() {
-        return body_failure(rejection);
+    if let Some(failure) = note.take_failure() {
+        return failure;
     }
     match BodyFault::behind(error) {
-        Some(fault) => body_failure(fault.rejection()),
+        Some(fault) => fault.failure(),
         // The body was shorter than its `Content-Length`.
         None if error.is_body_write_aborted() => ForwardFailure::ClientGone,
         None => Rejection::ResponseFailed.into(),
@@ -177,11 +177,12 @@ impl FunctionBody {
         if !self.note.has_body() || !delivery::is_success(status) {
             return false;
         }
-        self.note.is_unfinished()
-            || self
-                .connection
-                .as_ref()
-                .is_some_and(|busy| busy.connection.is_sending())
+
+        match &self.connection {
+            Some(busy) if busy.declines_upload => false,
+            Some(busy) => self.note.is_unfinished() || busy.connection.is_sending(),
+            None => self.note.is_unfinished(),
+        }
     }
 
     /// Waits until the rest of the request is sent or declined. Requires [`Self::expects_upload`].

@@ -73,19 +73,13 @@ pub(crate) fn text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
 
 /// Returns the items of a header whose values are comma-separated lists.
 pub(crate) fn list(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
-    headers
-        .get_all(name)
-        .into_iter()
-        .filter_map(|value| value.to_str().ok())
-        .flat_map(|value| value.split(','))
-        .map(str::trim)
+    headers.get_all(name).into_iter().flat_map(items)
 }
 
-/// Returns the valid header names that a header lists.
-fn listed_names(headers: &HeaderMap, name: HeaderName) -> Vec<HeaderName> {
-    list(headers, name)
-        .filter_map(|item| item.parse().ok())
-        .collect()
+/// Returns the items of a comma-separated list. One that is not ASCII has none.
+pub(crate) fn items(list: &HeaderValue) -> impl Iterator<Item = &str> {
+    let items = list.to_str().into_iter().flat_map(|text| text.split(','));
+    items.map(str::trim)
 }
 
 /// Returns whether a request has a header that proxies add. `X-Forwarded-Proto` does not count,
@@ -100,6 +94,17 @@ pub fn is_forwarded(headers: &HeaderMap) -> bool {
     })
 }
 
+/// Returns whether a body has a transfer coding besides `chunked`. hyper accepts but does not decode
+/// it, so the body would be forwarded without the header that names its coding.
+pub(crate) fn has_unknown_coding(headers: &HeaderMap) -> bool {
+    let mut codings = headers.get_all(header::TRANSFER_ENCODING).iter();
+    match (codings.next(), codings.next()) {
+        (None, _) => false,
+        (Some(coding), None) => !coding.as_bytes().eq_ignore_ascii_case(b"chunked"),
+        (Some(_), Some(_)) => true,
+    }
+}
+
 /// The kinds of headers that need rewriting. One pass finds all of them, so that most messages need
 /// no lookup.
 #[derive(Clone, Copy, Default)]
@@ -107,6 +112,7 @@ pub(crate) struct HeaderScan {
     pub(crate) has_hop_by_hop: bool,
     has_reserved: bool,
     has_expect: bool,
+    /// A form such as `5, 5` is removed, and the length of the body is sent instead.
     has_ambiguous_length: bool,
 }
 
@@ -116,7 +122,9 @@ impl HeaderScan {
         let mut has_length = false;
         for (name, value) in headers {
             match name.as_str().as_bytes() {
-                b"content-length" if !has_length && is_length(value) => has_length = true,
+                b"content-length" if !has_length && parse_length(value.as_bytes()).is_some() => {
+                    has_length = true
+                }
                 b"content-length" => scan.has_ambiguous_length = true,
                 b"expect" => scan.has_expect = true,
                 name if is_hop_by_hop(name) => scan.has_hop_by_hop = true,
@@ -135,15 +143,21 @@ fn remove_hop_by_hop(headers: &mut HeaderMap) {
         headers.remove(header::CONTENT_LENGTH);
     }
 
-    let listed = listed_names(headers, header::CONNECTION);
     // gRPC needs `TE: trailers`, which is safe to forward.
     let accepts_trailers = headers
         .get(header::TE)
         .is_some_and(|te| te.as_bytes().eq_ignore_ascii_case(b"trailers"));
 
-    remove_all(headers, |name| {
-        is_hop_by_hop(name.as_str().as_bytes()) || listed.contains(name)
-    });
+    let options: Vec<HeaderValue> = headers
+        .get_all(header::CONNECTION)
+        .iter()
+        .cloned()
+        .collect();
+    headers.remove(header::CONNECTION);
+    for listed in options.iter().flat_map(items) {
+        headers.remove(listed);
+    }
+    remove_all(headers, |name| is_hop_by_hop(name.as_str().as_bytes()));
     if accepts_trailers {
         headers.insert(header::TE, HeaderValue::from_static("trailers"));
     }
@@ -224,10 +238,12 @@ pub(crate) fn join_cookies(headers: &mut HeaderMap) {
     }
 }
 
-/// Returns whether this is a plain number. Other forms, such as `5, 5`, are removed, and the length
-/// of the body is sent instead.
-fn is_length(value: &HeaderValue) -> bool {
-    !value.is_empty() && value.as_bytes().iter().all(u8::is_ascii_digit)
+/// Parses a `Content-Length` of digits only. Servers disagree on other forms, such as `+5`.
+pub(crate) fn parse_length(digits: &[u8]) -> Option<u64> {
+    if !digits.iter().all(u8::is_ascii_digit) {
+        return None;
+    }
+    std::str::from_utf8(digits).ok()?.parse().ok()
 }
 
 fn joined<'a>(values: impl Iterator<Item = &'a HeaderValue>, separator: &[u8]) -> HeaderValue {

@@ -21,7 +21,7 @@ use crate::authorize::origin_policy::OriginPolicy;
 use crate::authorize::provenance::{CallbackSender, SourceKind};
 use crate::authorize::tenancy::Tenancy;
 use crate::budget::body::Purpose;
-use crate::client::request_body::{BodyLimits, Buffered, ClientBody, RequestBody};
+use crate::client::request_body::{BodyFailure, BodyLimits, Buffered, ClientBody, RequestBody};
 use crate::client::shares::Destination;
 use crate::client::streams::Stream;
 use crate::context::connection::{Connection, RequestShare};
@@ -31,7 +31,6 @@ use crate::rejection::Rejection;
 use crate::response::body::Body;
 use crate::response::outcome::RequestOutcome;
 use crate::route::Home;
-use crate::upstream::offer::ForwardFailure;
 use crate::wire::headers::is_forwarded;
 
 /// The handler of all requests that are not for a function.
@@ -279,10 +278,8 @@ impl ApiRequest<'_> {
             Ok(Buffered::Whole(bytes)) => Ok(bytes),
             Ok(Buffered::Larger(_)) => Err(Rejection::BodyTooLarge { limit }.into()),
             Err(fault) => match fault.failure() {
-                ForwardFailure::Final(rejection) => Err(rejection.into()),
-                ForwardFailure::Unsent(()) | ForwardFailure::ClientGone => {
-                    Err(ApiFailure::ClientGone)
-                }
+                BodyFailure::Rejected(rejection) => Err(rejection.into()),
+                BodyFailure::ClientGone => Err(ApiFailure::ClientGone),
             },
         }
     }

@@ -22,7 +22,6 @@ use super::timeouts::ConnectionActivity;
 use crate::budget::Exhausted;
 use crate::budget::body::Buffer;
 use crate::rejection::Rejection;
-use crate::upstream::offer::ForwardFailure;
 use crate::wire::headers::clean_trailers;
 
 /// A request's body as the client sends it.
@@ -126,15 +125,23 @@ impl BodyFault {
         std::error::Error::source(error)?.downcast_ref()
     }
 
-    /// Returns the failure of the request that has this body.
-    pub(crate) fn failure<R>(&self) -> ForwardFailure<R> {
+    pub(crate) fn failure(&self) -> BodyFailure {
         match self {
-            Self::TooLarge(limit) => Rejection::BodyTooLarge { limit: *limit }.into(),
-            Self::TooSlow => Rejection::BodyTooSlow.into(),
-            Self::NoMemory(_) => Rejection::BuffersFull.into(),
-            Self::Client(_) | Self::Stored(_) | Self::Cancelled => ForwardFailure::ClientGone,
+            Self::TooLarge(limit) => {
+                BodyFailure::Rejected(Rejection::BodyTooLarge { limit: *limit })
+            }
+            Self::TooSlow => BodyFailure::Rejected(Rejection::BodyTooSlow),
+            Self::NoMemory(_) => BodyFailure::Rejected(Rejection::BuffersFull),
+            Self::Client(_) | Self::Stored(_) | Self::Cancelled => BodyFailure::ClientGone,
         }
     }
+}
+
+/// What a [`BodyFault`] means for its request.
+pub(crate) enum BodyFailure {
+    Rejected(Rejection),
+    /// No client is waiting for a response.
+    ClientGone,
 }
 
 /// Follows an upload, which hyper's client runs in another task without reporting its end. Dropping
@@ -142,7 +149,7 @@ impl BodyFault {
 ///
 /// The channel carries the failure of a body, and closes without a value once hyper has dropped the
 /// body. A request without a body has none.
-pub(crate) struct UploadNote(Option<oneshot::Receiver<ForwardFailure>>);
+pub(crate) struct UploadNote(Option<oneshot::Receiver<BodyFailure>>);
 
 impl UploadNote {
     pub(crate) fn has_body(&self) -> bool {
@@ -154,7 +161,7 @@ impl UploadNote {
     }
 
     /// Returns the request's failure if its body has failed.
-    pub(crate) fn take_failure(&mut self) -> Option<ForwardFailure> {
+    pub(crate) fn take_failure(&mut self) -> Option<BodyFailure> {
         self.0.as_mut()?.try_recv().ok()
     }
 
@@ -214,7 +221,7 @@ pub(crate) struct RequestBody {
     /// The source of what follows `ahead`; `None` if that is the whole body.
     rest: Option<BodySource>,
     /// The sender of an [`UploadNote`].
-    note: Option<oneshot::Sender<ForwardFailure>>,
+    note: Option<oneshot::Sender<BodyFailure>>,
 }
 
 enum BodySource {

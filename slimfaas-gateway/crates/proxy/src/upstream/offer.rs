@@ -11,7 +11,7 @@ use slimfaas_registry::view::Endpoint;
 use super::pool::Pool;
 use crate::budget::Exhausted;
 use crate::budget::body::Revoked;
-use crate::client::request_body::BodyFault;
+use crate::client::request_body::{BodyFailure, BodyFault};
 use crate::rejection::Rejection;
 
 /// A request that can be offered to one endpoint after the other.
@@ -86,7 +86,16 @@ impl ForwardFailure {
 
 impl<R> From<BodyFault> for ForwardFailure<R> {
     fn from(fault: BodyFault) -> Self {
-        fault.failure()
+        fault.failure().into()
+    }
+}
+
+impl<R> From<BodyFailure> for ForwardFailure<R> {
+    fn from(failure: BodyFailure) -> Self {
+        match failure {
+            BodyFailure::Rejected(rejection) => Self::Final(rejection),
+            BodyFailure::ClientGone => Self::ClientGone,
+        }
     }
 }
 

@@ -93,10 +93,10 @@ pub enum ResponseFault {
 /// Attributes a failed request to its body if that has failed, and otherwise to the function.
 pub(super) fn failure_of(error: &hyper::Error, note: &mut UploadNote) -> ForwardFailure {
     if let Some(failure) = note.take_failure() {
-        return failure;
+        return failure.into();
     }
     match BodyFault::behind(error) {
-        Some(fault) => fault.failure(),
+        Some(fault) => fault.failure().into(),
         // The body was shorter than its `Content-Length`.
         None if error.is_body_write_aborted() => ForwardFailure::ClientGone,
         None => Rejection::ResponseFailed.into(),

@@ -15,6 +15,9 @@ const MILLISECOND: Duration = Duration::from_millis(1);
 
 /// Starts nodes whose syncs take so many milliseconds. The first one leads.
 async fn start(sync_ms: [u32; 3]) -> StoreCluster {
+    // The real wall clock would fall behind, and the leader would add entries that record this.
+    clock::simulate_utc(clock::now(), clock::utc());
+
     let mut cluster = StoreCluster::new();
     for (name, millis) in NAMES.into_iter().zip(sync_ms) {
         let started = cluster.start_with(name, |options| {

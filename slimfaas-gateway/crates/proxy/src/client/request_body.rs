@@ -137,7 +137,7 @@ impl BodyFault {
     }
 }
 
-/// What a [`BodyFault`] means for its request.
+/// The outcome of a request whose body has a [`BodyFault`].
 pub(crate) enum BodyFailure {
     Rejected(Rejection),
     /// No client is waiting for a response.

@@ -161,7 +161,7 @@ fn accept(
     })
 }
 
-/// What the headers of a response say about its end, and about that of its connection.
+/// The framing headers of a response (RFC 9112 §6), and its `close` connection option.
 #[derive(Default)]
 struct Framing {
     has_coding: bool,

@@ -35,7 +35,7 @@ pub(super) struct H1Connection {
     _counted: GaugeGuard,
 }
 
-/// What has arrived of the response to the present request. It is atomic because hyper requires its
+/// The progress of the response to the present request. It is atomic because hyper requires its
 /// stream and its callback to be `Send`.
 #[derive(Default)]
 struct ResponseProgress {

@@ -264,8 +264,8 @@ async fn reconcile(raft: &Raft, view: &MembershipView) {
     }
 }
 
-/// Builds the leader's view from Raft's membership, the desired nodes, and the `reports` of a poll
-/// of the discovered peers.
+/// Builds the leader's view from Raft's membership, the desired nodes, and the discovered peers'
+/// status `reports`.
 fn observe(
     context: &StoreContext,
     reports: &[MemberStatus],

@@ -470,7 +470,7 @@ async fn start_call(
         registry,
         &entry,
         function.kind,
-        Tick::NEVER,
+        slot::CallAttempt::First,
         waiting_max,
         timeout,
     );

@@ -12,6 +12,7 @@
 //! - [`live`]: the state that outlives views, with the owner of each part;
 //! - [`usage`] and [`decision`]: the input and the output of the scaler;
 //! - [`cordon`]: the pods that get no new requests before a scale-down;
+//! - [`health`]: the pods that get fewer requests because theirs fail;
 //! - [`calls`], [`stats`], [`start`] and [`deliveries`]: the counters of the data path;
 //! - [`examples`]: the calls that `slimfaas why` names;
 //! - [`wake_timer`]: the duration of each step of a wake;
@@ -28,6 +29,7 @@ pub mod decision;
 pub mod deliveries;
 mod entry;
 pub mod examples;
+pub mod health;
 mod hosts;
 pub mod listing;
 pub mod live;

@@ -28,6 +28,7 @@ use crate::calls::RequestGauge;
 use crate::cordon::Retirement;
 use crate::decision::{Decision, RequestHold};
 use crate::deliveries::DeliveryLimiter;
+use crate::health::EndpointHealth;
 use crate::listing::Listing;
 use crate::live::Live;
 use crate::pod::{Pod, PodState};
@@ -655,8 +656,8 @@ pub struct Endpoint {
     keeps_sessions: AtomicBool,
     /// The part of `in_flight` that the pod has answered with 202, and has yet to report on.
     pub accepted: RequestGauge,
-    /// Tick until which other endpoints are preferred, after a failed connect.
-    avoided_until: AtomicU64,
+    /// The recent outcomes of its calls.
+    pub health: EndpointHealth,
 }
 
 impl Endpoint {
@@ -681,7 +682,7 @@ impl Endpoint {
             retired: AtomicBool::new(false),
             keeps_sessions: AtomicBool::new(false),
             accepted: RequestGauge::default(),
-            avoided_until: AtomicU64::new(0),
+            health: EndpointHealth::default(),
         }
     }
 
@@ -764,16 +765,6 @@ impl Endpoint {
     pub(crate) fn uncordon(&self) {
         self.retired.store(false, Ordering::SeqCst);
     }
-
-    /// Prefers other endpoints until `tick`.
-    pub fn avoid_until(&self, tick: Tick) {
-        self.avoided_until.store(tick.0, Ordering::Relaxed);
-    }
-
-    /// Returns the tick until which other endpoints are preferred.
-    pub fn avoided_until(&self) -> Tick {
-        Tick(self.avoided_until.load(Ordering::Relaxed))
-    }
 }
 
 impl LimitedPod for Endpoint {
@@ -790,7 +781,7 @@ impl LimitedPod for Endpoint {
     }
 
     fn is_cordoned(&self) -> bool {
-        self.is_retired()
+        self.is_retired() || self.health.penalty().is_some()
     }
 
     fn has_waiters(&self) -> bool {

@@ -18,7 +18,7 @@ use slimfaas_platform::drain;
 use slimfaas_proxy::budget::body::BodyMemory;
 use slimfaas_proxy::headers::{self, ELEMENT_ID, PROVENANCE, TRY_NUMBER};
 use slimfaas_proxy::queued::{Content, Delivered, Delivery, DeliveryDenied, ResponsePart};
-use slimfaas_proxy::slot::Slot;
+use slimfaas_proxy::slot::{CallAttempt, Slot};
 use slimfaas_registry::Registry;
 use slimfaas_registry::usage::QueueCounts;
 use slimfaas_registry::view::Function;
@@ -922,6 +922,10 @@ fn decode(
         body: Content::Whole(inline),
         is_internal: payload.is_internal,
         provenance,
+        attempt: match assignment.attempt {
+            1 => CallAttempt::First,
+            _ => CallAttempt::Retry { after: None },
+        },
         timeout: Duration::from_millis(assignment.timeout_ms),
         response: None,
         accepted: None,

@@ -9,6 +9,7 @@ use slimfaas_registry::pod::ThawStatus;
 use slimfaas_registry::start::ColdStart;
 use slimfaas_registry::view::Function;
 
+use super::accrual::{self, ReplicaOutcome};
 use super::held_caller::{self, WaitVerdict};
 use super::web::affinity::Placement;
 use super::{repeat, wake};
@@ -47,7 +48,7 @@ pub(crate) async fn forward<R: Offer>(
     connection: &Connection,
     authorized: AuthorizedCall,
     mut request: R,
-    placement: Placement,
+    placement: &mut Placement,
     received_at: Tick,
     trace: &mut Trace,
 ) -> Result<Forwarded<R::Response>, ForwardFailure<R>> {
@@ -83,7 +84,7 @@ pub(crate) async fn forward<R: Offer>(
 
         let timeout = gateway.limits.slot_timeout;
         let Some(slot) = placement
-            .acquire(gateway, &function, received_at, failed_connects, timeout)
+            .acquire(gateway, &function, failed_connects, timeout)
             .await?
         else {
             // The endpoints have left the view, so the function may have to be woken again.
@@ -110,6 +111,12 @@ pub(crate) async fn forward<R: Offer>(
         trace::begin_attempt(trace, &slot, &mut request);
         let result = offer::send(&core.pool, placement.endpoint(&slot), request, timeout).await;
         trace::end_attempt(trace, &result);
+
+        let outcome = match &result {
+            Ok(response) => ReplicaOutcome::of_status(R::status(response).as_u16()),
+            Err(failure) => ReplicaOutcome::of_failure(failure),
+        };
+        accrual::record(gateway, &function, placement, &slot, outcome);
 
         match result {
             Ok(response) => {

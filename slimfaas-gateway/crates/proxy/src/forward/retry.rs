@@ -35,7 +35,7 @@ pub(super) async fn forward(
     client: IpAddr,
     authorized: AuthorizedCall,
     mut outbound: Box<Outbound>,
-    placement: Placement,
+    placement: &mut Placement,
     now: Tick,
     trace: &mut Trace,
 ) -> Result<Forwarded, OutboundFailure> {
@@ -79,7 +79,7 @@ async fn retry_buffered(
     connection: &Connection,
     authorized: AuthorizedCall,
     outbound: Box<Outbound>,
-    placement: Placement,
+    placement: &mut Placement,
     now: Tick,
     trace: &mut Trace,
 ) -> Result<Forwarded, OutboundFailure> {

@@ -32,7 +32,7 @@ use crate::response::respond;
 use crate::route::router::FunctionCall;
 use crate::upstream::offer::ForwardFailure;
 use crate::upstream::outbound::{self, Outbound};
-use crate::upstream::slot::SlotUse;
+use crate::upstream::slot::{CallAttempt, SlotUse};
 use crate::upstream::upgrade;
 use crate::wire::headers;
 
@@ -164,7 +164,7 @@ impl SyncCall {
         let retry_mode = self.retry_mode(connection, &outbound.head.headers);
         self.rewrite_request(connection, &mut outbound);
         let session = self.session(connection, &mut outbound.head.headers);
-        let placement = self.placement(session.as_ref());
+        let placement = &mut self.placement(session.as_ref());
 
         let authorized = self.authorized.clone();
         let now = Tick::of(outcome.started);
@@ -260,6 +260,7 @@ impl SyncCall {
         Placement {
             kind,
             affinity: session.map(|session| session.affinity),
+            attempt: CallAttempt::First,
         }
     }
 

@@ -25,7 +25,7 @@ use crate::rejection::Rejection;
 use crate::response::outcome::RequestOutcome;
 use crate::upstream::offer::{ForwardFailure, Offer};
 use crate::upstream::pool::Pool;
-use crate::upstream::slot::SlotUse;
+use crate::upstream::slot::{CallAttempt, SlotUse};
 use crate::upstream::upgrade::{LINGER, copy_and_shut_down};
 
 /// Time after which a silent client counts as one of another protocol than HTTP.
@@ -180,9 +180,10 @@ async fn connect_and_copy(
     let offer = TcpOffer {
         connect_timeout: connection.gateway().limits.connect_timeout,
     };
-    let placement = Placement {
+    let placement = &mut Placement {
         kind,
         affinity: None,
+        attempt: CallAttempt::First,
     };
     let now = Tick::of(outcome.started);
     let mut forwarded = dispatch::forward(

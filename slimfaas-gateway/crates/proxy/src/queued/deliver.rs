@@ -14,7 +14,6 @@ use slimfaas_model::function::{FunctionId, StoredPart};
 use slimfaas_model::queue::delivery::CompleteResponse;
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_platform::drain;
-use slimfaas_registry::view::Endpoint;
 use slimfaas_telemetry::tracer::AttemptResult;
 use tokio::sync::{mpsc, oneshot};
 
@@ -27,6 +26,7 @@ use crate::authorize::provenance::{CallbackSource, Provenance, SourceKind};
 use crate::client::request_body::{FileBody, RequestBody};
 use crate::context::gateway::{Core, Gateway};
 use crate::context::trace::{self, AttemptTrace};
+use crate::forward::accrual::{self, ReplicaOutcome};
 use crate::forward::dispatch::CONNECT_ATTEMPTS_MAX;
 use crate::forward::exchange::{self, ResultSink};
 use crate::forward::web::affinity::{Placement, Session};
@@ -36,7 +36,7 @@ use crate::route::router::FUNCTION_PREFIX;
 use crate::upstream::offer::ForwardFailure;
 use crate::upstream::outbound::Outbound;
 use crate::upstream::response::ResponseSink;
-use crate::upstream::slot::{Slot, SlotUse};
+use crate::upstream::slot::{CallAttempt, Slot, SlotUse};
 
 /// The longest wait for a slot of the function. The log considers an attempt lost if it takes much
 /// longer than this and its timeout.
@@ -59,6 +59,8 @@ pub struct Delivery {
     /// The value of the stored request's [`PROVENANCE`](crate::headers::PROVENANCE); empty if it has
     /// none.
     pub provenance: Bytes,
+    /// Whether an earlier attempt has failed.
+    pub attempt: CallAttempt,
     /// Maximum time from sending the request to the end of the response.
     pub timeout: Duration,
     /// Receives the response while it arrives, if the call has a result or a callback.
@@ -167,6 +169,7 @@ async fn deliver(core: Rc<Core>, mut delivery: Delivery, mut drain: drain::Watch
                 outbound: Outbound::new(delivery.head, delivery.body.into_request_body()),
                 caller: provenance.caller(function, delivery.is_internal),
                 provenance,
+                attempt: delivery.attempt,
                 timeout,
                 sink,
                 accepted: delivery.accepted,
@@ -275,6 +278,7 @@ struct QueuedAttempt<'a> {
     outbound: Box<Outbound>,
     caller: Caller,
     provenance: Provenance,
+    attempt: CallAttempt,
     timeout: Duration,
     sink: Option<ResultSink>,
     accepted: Option<oneshot::Sender<Slot>>,
@@ -292,7 +296,7 @@ impl QueuedAttempt<'_> {
         }
 
         let slot_deadline = clock::now() + gateway.limits.slot_timeout.min(SLOT_WAIT_MAX);
-        let placement = self.apply_web_options(gateway);
+        let mut placement = self.apply_web_options(gateway);
 
         for failed_connects in 0..CONNECT_ATTEMPTS_MAX {
             let function = match gateway.registry.view().routed_function(self.function) {
@@ -305,7 +309,7 @@ impl QueuedAttempt<'_> {
             function.live.calls.note_call(now);
             let slot_timeout = slot_deadline.saturating_duration_since(clock::now());
             let acquired = placement
-                .acquire(gateway, &function, now, failed_connects, slot_timeout)
+                .acquire(gateway, &function, failed_connects, slot_timeout)
                 .await;
             let Ok(Some(mut slot)) = acquired else {
                 // No slot became free in time, or no endpoint is left.
@@ -315,7 +319,7 @@ impl QueuedAttempt<'_> {
                 trace.sent_to(trace::replica(&slot.endpoint));
             }
 
-            let outcome = self.send_to(core, placement.endpoint(&slot)).await;
+            let outcome = self.send_to(core, &mut placement, &slot).await;
             if let Delivered::Response(response) = &outcome
                 && response.status == StatusCode::ACCEPTED.as_u16()
                 && slot.endpoint.accepted.get() < ACCEPTED_PER_POD_MAX
@@ -346,12 +350,12 @@ impl QueuedAttempt<'_> {
         Placement {
             kind: SlotUse::Asynchronous,
             affinity: session.map(|session| session.affinity),
+            attempt: self.attempt,
         }
     }
 
-    /// Authorizes the request, sends it to one endpoint, whose slot the caller holds, and classifies
-    /// the result.
-    async fn send_to(&self, core: &Core, endpoint: &Arc<Endpoint>) -> Delivered {
+    /// Authorizes the request, sends it to the endpoint of `slot`, and classifies the result.
+    async fn send_to(&self, core: &Core, placement: &mut Placement, slot: &Slot) -> Delivered {
         // The rules may have changed during the wait for the slot.
         let registry = &core.gateway.registry;
         let Some(function) = registry.view().routed_function(self.function).cloned() else {
@@ -370,12 +374,18 @@ impl QueuedAttempt<'_> {
         let sent = exchange::send(
             &core.pool,
             authorized,
-            endpoint,
+            placement.endpoint(slot),
             &self.outbound,
             self.timeout,
             self.sink.as_ref(),
         )
         .await;
+
+        let outcome = match &sent {
+            Ok(response) => ReplicaOutcome::of_status(response.status),
+            Err(failure) => ReplicaOutcome::of_failure(failure),
+        };
+        accrual::record(&core.gateway, &function, placement, slot, outcome);
 
         match sent {
             Ok(response) => {

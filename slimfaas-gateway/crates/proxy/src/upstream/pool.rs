@@ -35,9 +35,6 @@ const SWEEPS: u32 = 8;
 /// GOAWAY, so a request cannot be lost to that.
 const SHARED_IDLE_TIMEOUTS: u32 = 4;
 
-/// Time for which other endpoints are preferred after a refused connection.
-const AVOIDED_AFTER_REFUSAL: Duration = Duration::from_secs(1);
-
 /// Time for which a connection to a Service is reused. It is pinned to an unknown pod, which must
 /// stop getting requests when it terminates: within the 5 seconds of a typical `preStop` hook.
 const SERVICE_CONNECTION_LIFETIME: Duration = Duration::from_secs(3);
@@ -133,7 +130,7 @@ impl Pool {
         }
     }
 
-    /// Opens a connection. After a failure other endpoints are preferred for a while.
+    /// Opens a connection. A failure may show that the endpoint's URL is misconfigured.
     pub(super) async fn connect(
         &self,
         endpoint: &Endpoint,
@@ -268,7 +265,6 @@ fn record_failure(endpoint: &Endpoint, error: &UpstreamConnectError) {
     let Endpoint { pod, url, .. } = endpoint;
     tracing::debug!(%pod, address = %url.address, %error, "failed to connect");
     let now = Tick::of(clock::now());
-    endpoint.avoid_until(now + AVOIDED_AFTER_REFUSAL);
 
     let (failure, remedy) = match error {
         UpstreamConnectError::Tls(_) => (

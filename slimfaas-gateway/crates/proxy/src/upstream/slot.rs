@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use slimfaas_model::function::FunctionId;
 use slimfaas_permits::ExhaustedLimit;
-use slimfaas_platform::clock::Tick;
 use slimfaas_registry::Registry;
 use slimfaas_registry::calls::RequestGauge;
+use slimfaas_registry::health::limit_ejections;
 use slimfaas_registry::live::Live;
 use slimfaas_registry::view::{Endpoint, Function};
 
@@ -74,6 +74,18 @@ impl SlotUse {
             &live.calls.in_flight
         }
     }
+}
+
+/// The history of a request, as far as it affects the choice of its endpoint.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CallAttempt {
+    /// The request has not been offered to an endpoint yet.
+    First,
+    /// An earlier attempt has failed.
+    Retry {
+        /// The id of that attempt's endpoint. A queued call does not remember it.
+        after: Option<u64>,
+    },
 }
 
 /// The guard of a request in flight: an endpoint, and permits if concurrency limits apply to the
@@ -312,13 +324,13 @@ pub async fn acquire(
     registry: &Registry,
     function: &Function,
     kind: SlotUse,
-    now: Tick,
+    attempt: CallAttempt,
     waiting_max: u32,
     timeout: Duration,
 ) -> Result<Option<Slot>, Rejection> {
     // A request that needs a permit must not overtake those that are waiting.
     if !kind.needs_permit(function) || function.live.permits.queue.is_empty() {
-        match take_any(registry, function, kind, now) {
+        match take_any(registry, function, kind, attempt) {
             Ok(slot) => return Ok(Some(slot)),
             // The endpoints were retired after the request read its view.
             Err(NoSlot::Gone) => return Ok(None),
@@ -327,7 +339,7 @@ pub async fn acquire(
     }
 
     let _waiting = WaitingRequest::enter(function, waiting_max)?;
-    tokio::time::timeout(timeout, wait_for_any(registry, function, kind, now))
+    tokio::time::timeout(timeout, wait_for_any(registry, function, kind, attempt))
         .await
         .map_err(|_elapsed| Rejection::SlotTimeout { after: timeout })?
 }
@@ -338,18 +350,29 @@ async fn wait_for_any(
     registry: &Registry,
     function_at_arrival: &Function,
     kind: SlotUse,
-    arrived_at: Tick,
+    attempt: CallAttempt,
 ) -> Result<Option<Slot>, Rejection> {
     let queue_entry = function_at_arrival.live.permits.queue.join();
     registry.note_shortage(function_at_arrival);
 
+    let mut until_probe = None;
     loop {
-        queue_entry.notified().await;
+        match until_probe {
+            // The end of a penalty frees an endpoint, but sends no notification.
+            Some(penalty) => _ = tokio::time::timeout(penalty, queue_entry.notified()).await,
+            None => queue_entry.notified().await,
+        }
+
         let view = registry.view();
         let Some(latest_function) = view.function(&function_at_arrival.id) else {
             return Err(Rejection::FunctionRemoved);
         };
-        match take_any(registry, latest_function, kind, arrived_at) {
+        let endpoints = latest_function.endpoints.iter();
+        until_probe = endpoints
+            .filter_map(|endpoint| endpoint.health.penalty())
+            .min();
+
+        match take_any(registry, latest_function, kind, attempt) {
             Ok(mut slot) => {
                 slot.was_queued = true;
                 return Ok(Some(slot));
@@ -364,10 +387,12 @@ fn take_any(
     registry: &Registry,
     function: &Function,
     kind: SlotUse,
-    now: Tick,
+    attempt: CallAttempt,
 ) -> Result<Slot, NoSlot> {
-    let endpoint = least_loaded(function, kind, now).ok_or(NoSlot::Gone)?;
-    take(registry, function, kind, SlotTarget::Chosen(endpoint))
+    let endpoint = least_loaded(function, kind, attempt).ok_or(NoSlot::Gone)?;
+    let slot = take(registry, function, kind, SlotTarget::Chosen(endpoint))?;
+    endpoint.health.record_call();
+    Ok(slot)
 }
 
 /// Takes a slot of the function and of the endpoint, with permits if the request needs them.
@@ -430,10 +455,15 @@ fn take_permits(
     }
 }
 
-/// The endpoint with the fewest requests in flight, in rotation among equals. Those that recently
-/// refused a connection come last.
-fn least_loaded(function: &Function, kind: SlotUse, now: Tick) -> Option<&Arc<Endpoint>> {
+/// The endpoint with the fewest requests in flight, in rotation among equals. [`EndpointLoad`] has
+/// the exceptions.
+fn least_loaded(
+    function: &Function,
+    kind: SlotUse,
+    attempt: CallAttempt,
+) -> Option<&Arc<Endpoint>> {
     let endpoints = &function.endpoints;
+    limit_ejections(endpoints.iter().map(|endpoint| &endpoint.health));
     if let [only] = &**endpoints {
         return Some(only);
     }
@@ -443,8 +473,16 @@ fn least_loaded(function: &Function, kind: SlotUse, now: Tick) -> Option<&Arc<En
     let rotated = (0..endpoints.len()).map(|i| &endpoints[(start + i) % endpoints.len()]);
     let best = rotated.min_by_key(|endpoint| EndpointLoad {
         is_retired: endpoint.is_retired(),
+        is_ejected: endpoint.health.penalty().is_some(),
         is_full: has_pod_limit && endpoint.permits.is_exhausted(),
-        has_refused: endpoint.avoided_until() > now,
+        has_failed_call: attempt
+            == CallAttempt::Retry {
+                after: Some(endpoint.id),
+            },
+        failures: match attempt {
+            CallAttempt::First => 0,
+            CallAttempt::Retry { .. } => endpoint.health.failures(),
+        },
         in_flight: endpoint.in_flight(),
     });
     best.filter(|endpoint| !endpoint.is_retired())
@@ -454,7 +492,12 @@ fn least_loaded(function: &Function, kind: SlotUse, now: Tick) -> Option<&Arc<En
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct EndpointLoad {
     is_retired: bool,
+    /// A request rather waits for a full endpoint than goes to an ejected one.
+    is_ejected: bool,
     is_full: bool,
-    has_refused: bool,
+    /// The request's last attempt went to this endpoint.
+    has_failed_call: bool,
+    /// Only a retry avoids recent failures. First attempts find out whether they go on.
+    failures: u32,
     in_flight: u32,
 }

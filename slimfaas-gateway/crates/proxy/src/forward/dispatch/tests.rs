@@ -1,5 +1,6 @@
 //! Tests of the retries of a request whose pod was frozen or cordoned. Time is paused.
 
+mod ejections;
 mod tenants;
 mod wakes;
 
@@ -208,8 +209,9 @@ async fn call(state: FreezeState, frozen_pod: FrozenPod, replaced_after: Duratio
         frozen_pod,
         received: &received,
     };
+    let mut placement = Placement::ANY;
     let trace = &mut None;
-    let forwarding = forward(&connection, authorized, request, Placement::ANY, now, trace);
+    let forwarding = forward(&connection, authorized, request, &mut placement, now, trace);
     let replacing = async {
         tokio::time::sleep(replaced_after).await;
         put_function(&registry, REPLACEMENT);
@@ -286,7 +288,7 @@ async fn a_passive_call_waits_for_a_scale_down() {
         &connection,
         authorized.unwrap(),
         request,
-        placement,
+        &mut placement,
         now,
         trace,
     );
@@ -323,12 +325,11 @@ async fn pod_of_session(gateway: &Gateway, id: &FunctionId, session_id: &str) ->
     headers.insert(SESSION_ID, session_id.parse().unwrap());
     let session = Session::extract(&function, &mut headers).unwrap();
     let placement = Placement {
-        kind: SlotUse::Synchronous,
         affinity: Some(session.affinity),
+        ..Placement::ANY
     };
 
-    let now = Tick::of(clock::now());
-    let slot = placement.acquire(gateway, &function, now, 0, WAKE_TIMEOUT);
+    let slot = placement.acquire(gateway, &function, 0, WAKE_TIMEOUT);
     slot.await
         .unwrap()
         .expect("a slot")

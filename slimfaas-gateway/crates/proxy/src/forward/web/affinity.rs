@@ -12,14 +12,14 @@ use std::time::Duration;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use slimfaas_model::hash::stable_hash;
 use slimfaas_model::spec::AffinityKey;
-use slimfaas_platform::clock::{self, Tick};
+use slimfaas_platform::clock;
 use slimfaas_registry::Registry;
 use slimfaas_registry::pod::PodState;
 use slimfaas_registry::view::{Endpoint, Function};
 
 use crate::context::gateway::Gateway;
 use crate::rejection::Rejection;
-use crate::upstream::slot::{self, Slot, SlotTarget, SlotUse, WaitingRequest};
+use crate::upstream::slot::{self, CallAttempt, Slot, SlotTarget, SlotUse, WaitingRequest};
 use crate::wire::headers::{self, X_FORWARDED_FOR, X_FORWARDED_PROTO};
 
 /// Maximum wait for a replica that another gateway has found ready first.
@@ -166,6 +166,7 @@ pub(crate) struct Placement {
     pub(crate) kind: SlotUse,
     /// `None` if the function has no session affinity.
     pub(crate) affinity: Option<Affinity>,
+    pub(crate) attempt: CallAttempt,
 }
 
 impl Placement {
@@ -174,6 +175,7 @@ impl Placement {
     pub(crate) const ANY: Self = Self {
         kind: SlotUse::Synchronous,
         affinity: None,
+        attempt: CallAttempt::First,
     };
 
     /// Takes a slot like [`slot::acquire`], at the session's replica if there is one. After
@@ -182,7 +184,6 @@ impl Placement {
         self,
         gateway: &Gateway,
         function: &Arc<Function>,
-        now: Tick,
         refusals: u32,
         timeout: Duration,
     ) -> Result<Option<Slot>, Rejection> {
@@ -190,13 +191,36 @@ impl Placement {
         let registry = &gateway.registry;
 
         match self.affinity {
-            None => slot::acquire(registry, function, self.kind, now, waiting_max, timeout).await,
+            None => {
+                slot::acquire(
+                    registry,
+                    function,
+                    self.kind,
+                    self.attempt,
+                    waiting_max,
+                    timeout,
+                )
+                .await
+            }
             Some(affinity) => {
                 // Boxed to keep the future of other calls small.
-                Box::pin(affinity.acquire(gateway, function, self.kind, now, refusals, timeout))
-                    .await
+                Box::pin(affinity.acquire(
+                    gateway,
+                    function,
+                    self.kind,
+                    self.attempt,
+                    refusals,
+                    timeout,
+                ))
+                .await
             }
         }
+    }
+
+    /// Returns whether the caller, and not the gateway, chooses the replica.
+    pub(crate) fn is_bound(self) -> bool {
+        self.affinity
+            .is_some_and(|affinity| affinity != Affinity::default())
     }
 
     /// Returns the endpoint to connect to. Sessions bypass a Service, which would choose any pod.
@@ -219,7 +243,7 @@ impl Affinity {
         gateway: &Gateway,
         function: &Arc<Function>,
         kind: SlotUse,
-        now: Tick,
+        attempt: CallAttempt,
         refusals: u32,
         timeout: Duration,
     ) -> Result<Option<Slot>, Rejection> {
@@ -234,9 +258,9 @@ impl Affinity {
             Arc::clone(function)
         };
 
-        // A retry avoids the endpoints that recently refused a connection.
+        // A retry avoids the endpoints whose last call has failed.
         let is_candidate =
-            |endpoint: &&Arc<Endpoint>| refusals == 0 || endpoint.direct().avoided_until() <= now;
+            |endpoint: &&Arc<Endpoint>| refusals == 0 || endpoint.health.failures() == 0;
         let ready = refreshed.ready_endpoints.iter().filter(is_candidate);
         let uncordoned = refreshed.endpoints.iter().filter(is_candidate);
         match self.choose(ready, uncordoned) {
@@ -250,7 +274,7 @@ impl Affinity {
                 };
                 slot::acquire_at(registry, &function.id, target, kind, timeout).await
             }
-            None => slot::acquire(registry, &refreshed, kind, now, waiting_max, timeout).await,
+            None => slot::acquire(registry, &refreshed, kind, attempt, waiting_max, timeout).await,
         }
     }
 

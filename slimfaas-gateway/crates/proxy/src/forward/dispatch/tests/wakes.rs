@@ -50,7 +50,8 @@ async fn answer(spec: &FunctionSpec, called: u64, ready: u64, noticed: u64) -> O
         let function = reload(&connection, &asleep).unwrap();
         let call = AuthorizedCall::public(&function, || unreachable!("no private paths")).unwrap();
         let now = Tick::of(clock::now());
-        forward(&connection, call, request, Placement::ANY, now, &mut None).await
+        let mut placement = Placement::ANY;
+        forward(&connection, call, request, &mut placement, now, &mut None).await
     };
     let starting = async {
         tokio::time::sleep(Duration::from_secs(ready)).await;

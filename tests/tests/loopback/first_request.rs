@@ -36,7 +36,7 @@ socketserver.TCPServer.allow_reuse_address = True
 socketserver.ThreadingTCPServer(("127.0.0.1", int(sys.argv[1])), Handler).serve_forever()
 "#;
 
-/// Starts a gateway whose function listens once `dir` has the file `gate`.
+/// Starts a gateway whose function listens once `dir` has the file `gate`. It wakes with a backend.
 fn start(dir: &Scratch, has_waiting_page: bool) -> Result<Gateway> {
     let script = dir.path().join("server.py");
     std::fs::write(&script, SERVER)?;
@@ -45,10 +45,15 @@ fn start(dir: &Scratch, has_waiting_page: bool) -> Result<Gateway> {
         "command": [tools::find("python3")?, script, "{port}", dir.path().join("gate")],
         "annotations": {
             "SlimFaas/Function": "true",
+            "SlimFaas/Group": "shop",
             "SlimFaas/WaitingPage": has_waiting_page.to_string(),
         },
     });
-    Gateway::local(&format!("  app: {function}\n"))
+    let backend = json!({
+        "command": ["${SLIMFAAS_EXE}", "example-function"],
+        "annotations": {"SlimFaas/Function": "true", "SlimFaas/Group": "shop"},
+    });
+    Gateway::local(&format!("  app: {function}\n  backend: {backend}\n"))
 }
 
 fn send(gateway: &Gateway, line: &str, headers: &str, body: &str) -> Result<Connection> {

@@ -46,6 +46,14 @@ impl WakeTimer {
         self.last.lock().clone()
     }
 
+    /// Returns the wake that is in progress, or else the [last](Self::last) one.
+    pub fn current_or_last(&self) -> Option<WakeTiming> {
+        match &*self.state.lock() {
+            WakeTimerState::Waking { timing, .. } => Some(timing.clone()),
+            WakeTimerState::Up | WakeTimerState::Stopped { .. } => self.last(),
+        }
+    }
+
     /// Records that no replica is requested.
     pub(crate) fn record_stop(&self, now: Instant) {
         let mut state = self.state.lock();

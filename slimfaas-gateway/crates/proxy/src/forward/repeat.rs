@@ -1,4 +1,4 @@
-//! Repeats a safe request just after a wake, while the application answers 502, 503 or 504.
+//! Repeats a safe request just after a group's wake, while its member answers 502, 503 or 504.
 //!
 //! A proxy that starts together with its backend marks it as down, and notices it only at a later
 //! health check. After a start by hand nobody calls that early, but a held request always does.
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use http::StatusCode;
 use slimfaas_platform::clock::{self, Tick};
-use slimfaas_registry::view::Function;
+use slimfaas_registry::view::{Function, View};
 
 use crate::context::connection::Connection;
 use crate::upstream::offer::Offer;
@@ -54,6 +54,10 @@ pub(super) fn pause_after<'a>(
     }
 
     let gateway = connection.gateway();
+    if !has_woken_with_backend(&gateway.registry.view(), function) {
+        return None;
+    }
+
     let waiting = WaitingRequest::enter(function, gateway.limits.waiting_per_function).ok()?;
     gateway.stats.retries.add(1, &[]);
     // Boxed to keep the future of other calls small.
@@ -61,4 +65,18 @@ pub(super) fn pause_after<'a>(
         tokio::time::sleep(REPEAT_PAUSE).await;
         drop(waiting);
     }))
+}
+
+/// Returns whether another member of the function's group has woken since the function last stopped.
+/// Otherwise the wake cannot be the cause of the error, and the caller gets it at once.
+fn has_woken_with_backend(view: &View, function: &Function) -> bool {
+    let Some(own_wake) = function.live.wake_timer.current_or_last() else {
+        return false;
+    };
+
+    view.functions_in(&function.id.namespace)
+        .iter()
+        .filter(|other| other.id != function.id && other.shares_group_with(function))
+        .filter_map(|member| member.live.wake_timer.current_or_last())
+        .any(|wake| wake.requested_at >= own_wake.stopped_at)
 }

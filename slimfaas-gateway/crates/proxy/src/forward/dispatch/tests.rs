@@ -162,7 +162,17 @@ fn put_pods(
     pods: &[&str],
     requested: u32,
 ) -> Arc<Function> {
-    let id = FunctionId::new("shop", "orders");
+    put_named(registry, "orders", spec, pods, requested)
+}
+
+fn put_named(
+    registry: &Registry,
+    name: &str,
+    spec: FunctionSpec,
+    pods: &[&str],
+    requested: u32,
+) -> Arc<Function> {
+    let id = FunctionId::new("shop", name);
     let url = BaseUrl::http(Address::Socket("10.0.0.1:80".parse().unwrap()));
     let ready_pod = |name: &&str| Pod {
         name: (*name).into(),

@@ -33,6 +33,13 @@ impl Offer for ProxiedRequest {
     }
 }
 
+fn member() -> FunctionSpec {
+    FunctionSpec {
+        group: Some("shop".into()),
+        ..FunctionSpec::default()
+    }
+}
+
 /// Returns the proxy's answer to one call, or `None` after a wake timeout. Times are in seconds.
 async fn answer(spec: &FunctionSpec, called: u64, ready: u64, noticed: u64) -> Option<u16> {
     let registry = Registry::new("shop");
@@ -41,6 +48,7 @@ async fn answer(spec: &FunctionSpec, called: u64, ready: u64, noticed: u64) -> O
     gateway.limits.wake_timeout = None;
     let connection = connect(gateway, drain).await;
 
+    put_named(&registry, "backend", member(), &[], 0);
     let asleep = put_pods(&registry, spec.clone(), &[], 0);
     let request = ProxiedRequest {
         noticed_at: clock::now() + Duration::from_secs(noticed),
@@ -55,6 +63,7 @@ async fn answer(spec: &FunctionSpec, called: u64, ready: u64, noticed: u64) -> O
     };
     let starting = async {
         tokio::time::sleep(Duration::from_secs(ready)).await;
+        put_named(&registry, "backend", member(), &["backend"], 1);
         put_pods(&registry, spec.clone(), &["proxy"], 1);
     };
 
@@ -74,7 +83,7 @@ async fn a_call_waits_until_the_progress_deadline_unless_its_timeout_is_lowered(
         (900, 890, Some(200)),
         (30, 40, None),
     ] {
-        let mut spec = FunctionSpec::default();
+        let mut spec = member();
         spec.sync_calls.http_timeout = Duration::from_secs(http_timeout);
 
         assert_eq!(answer(&spec, 0, ready, 0).await, expected, "{ready} s");
@@ -91,7 +100,7 @@ async fn only_held_requests_and_reloads_are_repeated_for_a_limited_time() {
         (true, 201, 240, 503),
         (true, 206, 210, 503),
     ] {
-        let mut spec = FunctionSpec::default();
+        let mut spec = member();
         spec.web.has_waiting_page = has_waiting_page;
 
         let status = answer(&spec, called, 200, noticed).await;
@@ -101,9 +110,18 @@ async fn only_held_requests_and_reloads_are_repeated_for_a_limited_time() {
 
 #[tokio::test(start_paused = true)]
 async fn a_short_timeout_ends_the_repeats_early() {
-    let mut spec = FunctionSpec::default();
+    let mut spec = member();
     spec.sync_calls.http_timeout = Duration::from_secs(10);
 
     assert_eq!(answer(&spec, 0, 5, 12).await, Some(200));
     assert_eq!(answer(&spec, 0, 5, 20).await, Some(503));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_function_that_has_woken_without_a_backend_gets_no_repeat() {
+    for group in [None, Some("alone".into())] {
+        let spec = FunctionSpec { group, ..member() };
+
+        assert_eq!(answer(&spec, 0, 5, 12).await, Some(503));
+    }
 }

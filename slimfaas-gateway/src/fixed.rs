@@ -41,6 +41,7 @@ fn report(id: FunctionId, function: FixedFunction, created: i64) -> FunctionRepo
         name: Arc::clone(&id.name),
         url: Some(function.target),
         direct_url: function.direct_url,
+        instance: Default::default(),
         state: PodState::Ready,
         message: None,
     };

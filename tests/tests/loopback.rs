@@ -44,6 +44,7 @@ mod loopback {
     mod outcomes;
     mod proxies;
     mod queue_rules;
+    mod replicas;
     mod reports;
     mod retries;
     mod scaling;

@@ -21,7 +21,6 @@ use slimfaas_model::net::address::{Address, BaseUrl};
 use slimfaas_model::net::peer::Peer;
 use slimfaas_model::spec::{ConcurrencyLimits, FunctionSpec};
 use slimfaas_peer::{CallError, Lost, NotDone, PeerService};
-use slimfaas_platform::clock::Tick;
 use slimfaas_platform::drain;
 use slimfaas_platform::workers::wait_or_pending;
 use slimfaas_proxy::slot::{self, SlotUse};
@@ -116,6 +115,7 @@ impl Function {
             name: format!("{}-{number}", self.name).into(),
             url: Some(BaseUrl::http(Address::Host("pod".into(), 80))),
             direct_url: None,
+            instance: Default::default(),
             state: PodState::Ready,
             message: None,
         }

@@ -21,7 +21,7 @@ use slimfaas_registry::pod::{Pod, PodState};
 use slimfaas_store::state::jobs::command::{JobCommand, JobShare, NewRun};
 use slimfaas_store::state::queue::call::{CallOptions, IdempotencyKey, ResultRetention};
 use slimfaas_store::state::queue::command::{Command, Enqueue, QueueQuota};
-use slimfaas_store::state::queue::request::LogPosition;
+use slimfaas_store::state::queue::request::{LogPosition, ReportedOutcome};
 
 use crate::rng::SharedRng;
 
@@ -274,7 +274,11 @@ impl Workload {
             OperationKind::Callback { succeeded },
             Command::CompletionReport {
                 id: request_id,
-                succeeded,
+                report: if succeeded {
+                    ReportedOutcome::Success
+                } else {
+                    ReportedOutcome::Failure
+                },
             },
         )
     }
@@ -464,6 +468,7 @@ fn pod(function: &str, number: u64) -> Pod {
         name: name.as_str().into(),
         url: Some(BaseUrl::http(Address::Host(name.into(), 80))),
         direct_url: None,
+        instance: Default::default(),
         state: PodState::Ready,
         message: None,
     }

@@ -1,23 +1,20 @@
 //! Work that goes on after a 202, until its completion report.
 
 use anyhow::{Context, Result};
-use serde_json::json;
-use slimfaas_tests::api_server::{self, ApiServer};
+use serde_json::{Value, json};
 use slimfaas_tests::backend::{Backend, Latch, Request};
-use slimfaas_tests::gateway::{Gateway, reserve_ports};
+use slimfaas_tests::gateway::Gateway;
 use slimfaas_tests::nodes::PeerGroup;
 use slimfaas_tests::process::Scratch;
 use slimfaas_tests::queue::{
-    LIMIT, Producer, annotations, change, fixed, status, storing, wait_for_queue,
+    LIMIT, Producer, administer, annotations, change, fixed, status, wait_for_queue,
 };
 use slimfaas_tests::wait::{eventually, wait_until};
 
 use super::nodes::wait_voters;
+use super::replicas::{FIRST_POD, ThreePods};
 
 const HELD_SLOTS: &str = "slimfaas_function_requests_in_flight";
-
-/// The last byte of the first pod's address.
-const FIRST_POD: u8 = 2;
 
 fn report_success(gateway: &Gateway, task: &Request) -> Result<()> {
     let id = task.header("slimfaas-element-id").context("an id")?;
@@ -31,52 +28,97 @@ fn report_success(gateway: &Gateway, task: &Request) -> Result<()> {
     Ok(())
 }
 
-/// Deploys `app` with three pods, each of which accepts one task at a time.
-fn deploy(api: &ApiServer) -> Result<Vec<Backend>> {
-    let mut pods = Vec::new();
-    for host in FIRST_POD..FIRST_POD + 3 {
-        let backend = Backend::start_at(([127, 0, 0, host], 0).into(), |_| status(202))?;
-        let mut pod = api_server::pod(&host.to_string(), "demo", "ReplicaSet", "app-1");
-        pod["spec"]["containers"] =
-            json!([{"name": "c", "ports": [{"containerPort": backend.address.port()}]}]);
-        pod["status"]["podIP"] = json!(backend.address.ip());
-        pod["status"]["conditions"] = json!([{"type": "Ready", "status": "True"}]);
-        api.add_object("pods", pod);
-        pods.push(backend);
+/// Deploys three pods, each of which accepts one task at a time.
+fn accepting_pods(retries: &[u32]) -> Result<ThreePods> {
+    let mut settings = annotations(&json!({"HttpTimeout": 3600, "TimeoutRetries": retries}));
+    settings["SlimFaas/NumberParallelRequestPerPod"] = json!("1");
+    ThreePods::deploy(settings, |_, _| status(202))
+}
+
+fn wait_for_dead_letter(gateway: &Gateway, task: &Request, error: &str) -> Result<()> {
+    let id = task.header("slimfaas-element-id").context("an id")?;
+    wait_until(error, LIMIT, || {
+        let letter = administer(gateway.address, "GET", &format!("app/dead-letters/{id}"))?;
+        Ok(letter.text().contains(error))
+    })
+}
+
+#[test]
+fn accepted_work_ends_with_its_pod_even_after_a_restart_of_the_gateway() -> Result<()> {
+    let app = accepting_pods(&[])?;
+    let mut gateway = app.gateway()?;
+    Producer::connect(&gateway, 1)?.send_all("task", 3)?;
+    wait_until("three accepted calls", LIMIT, || {
+        let queue = administer(gateway.address, "GET", "app")?;
+        Ok(serde_json::from_slice::<Value>(&queue.body)?["Accepted"] == 3)
+    })?;
+    gateway.restart()?;
+    gateway.wait_until_ready()?;
+    let task_of = |pod: usize| app.pods[pod].requests().remove(0);
+
+    let mut terminating = app.pod_object(0);
+    terminating["metadata"]["deletionTimestamp"] = json!("2099-01-01T00:00:00Z");
+    app.api.add_object("pods", terminating);
+
+    app.api.add_object("pods", app.killed_pod_object(1));
+    wait_for_dead_letter(&gateway, &task_of(1), "OOMKilled (exit code 137)")?;
+    app.api.delete("pods", "2");
+    wait_for_dead_letter(&gateway, &task_of(2), "pod app-1-2 was deleted")?;
+
+    // The terminating pod may still finish its task, and a late success ends a dead letter.
+    report_success(&gateway, &task_of(2))?;
+    wait_for_queue(&gateway, "one dead letter", |queue| queue.dead == 1)?;
+    Ok(())
+}
+
+#[test]
+fn an_attempt_ends_with_a_pod_that_leaves_its_connection_open() -> Result<()> {
+    let settings = annotations(&json!({"HttpTimeout": 3600, "TimeoutRetries": []}));
+    let app = ThreePods::deploy(settings, |_, _| {
+        Latch::default().wait();
+        status(200)
+    })?;
+    let gateway = app.gateway()?;
+    Producer::connect(&gateway, 1)?.send_all("task", 9)?;
+    let tasks = app.pods[0].wait_for_requests(1)?;
+
+    app.api.delete("pods", "0");
+
+    wait_for_dead_letter(&gateway, &tasks[0], "pod app-1-0 was deleted")
+}
+
+#[test]
+fn a_repeated_failure_report_spares_the_next_attempt() -> Result<()> {
+    const FAILURES: &str = "slimfaas_async_failed_attempts_total";
+
+    let backend = Backend::start(|_| status(202))?;
+    let dir = Scratch::new("store")?;
+    let settings = annotations(&json!({"HttpTimeout": 3600, "TimeoutRetries": [0, 0]}));
+    let gateway = fixed(&backend, &dir, &settings)?.start_ready()?;
+    let mut producer = Producer::connect(&gateway, 1)?;
+    producer.send_all("task", 1)?;
+
+    let first = backend.wait_for_requests(1)?.remove(0);
+    let id = first.header("slimfaas-element-id").context("an id")?;
+    let attempt = first.header("slimfaas-attempt").context("a number")?;
+    let target = format!("/async-function-callback/app/{id}/failure");
+    for (attempt, expected) in [(attempt, 200), (attempt, 200), ("first", 400)] {
+        let header = format!("SlimFaas-Attempt: {attempt}\r\n");
+        assert_eq!(producer.post(&target, &header, 0)?.status, expected);
+        backend.wait_for_requests(2)?;
     }
 
-    let mut settings = annotations(&json!({"HttpTimeout": 3600}));
-    settings["SlimFaas/Function"] = json!("true");
-    settings["SlimFaas/ReplicasMin"] = json!("3");
-    settings["SlimFaas/NumberParallelRequestPerPod"] = json!("1");
-    settings["SlimFaas/OpenApi"] = json!("none");
-    let template =
-        json!({"metadata": {"annotations": settings}, "spec": {"containers": [{"name": "c"}]}});
-    let deployment = json!({
-        "metadata": {"name": "app", "namespace": "demo", "uid": "app"},
-        "spec": {"replicas": 3, "selector": {}, "template": template},
-    });
-    api.add_object("deployments", deployment);
-    Ok(pods)
+    report_success(&gateway, &first)?;
+    gateway.wait_for_metric("slimfaas_async_succeeded_total", &[], 1)?;
+    assert_eq!(gateway.metric(FAILURES, &[])?, 1);
+    Ok(())
 }
 
 #[test]
 fn a_pod_gets_no_further_task_until_its_report() -> Result<()> {
-    let api = ApiServer::start()?;
-    let pods = deploy(&api)?;
-    let dir = Scratch::new("reports")?;
-    let kubeconfig = dir.path().join("kubeconfig");
-    std::fs::write(&kubeconfig, api.kubeconfig())?;
-
-    let mut own_pod = api_server::pod("0", "demo", "StatefulSet", "slimfaas");
-    own_pod["status"]["podIP"] = json!("127.0.0.1");
-    api.add_object("pods", own_pod);
-    let gateway = storing(&dir)?
-        .set("SlimFaas__Orchestrator", "Kubernetes")
-        .set("SlimFaas__Namespace", "demo")
-        .set("SlimFaas__Peer__Port", reserve_ports(1)?)
-        .set("KUBECONFIG", kubeconfig.display())
-        .start_ready()?;
+    let app = accepting_pods(&[2, 4, 8])?;
+    let pods = &app.pods;
+    let gateway = app.gateway()?;
     Producer::connect(&gateway, 1)?.send_all("task", 30)?;
 
     // One pod at a time works through short tasks, while the other two have long ones.

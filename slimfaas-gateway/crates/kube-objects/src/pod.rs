@@ -67,6 +67,8 @@ pub struct PodFacts {
     pub requests: Option<Box<PodRequests>>,
     /// Sum of the restart counts of all containers; probe results of earlier instances are stale.
     pub total_restarts: i32,
+    /// The exits of the serving container, if it has had any.
+    pub exits: Option<Box<ContainerExits>>,
     /// Whether the pod runs, terminates or has ended.
     pub stage: Stage,
     /// The termination grace period that applies, or that a scale-down would apply.
@@ -87,6 +89,40 @@ pub struct PodFacts {
     pub others_ready: bool,
     /// The node controller has marked the pod as not ready, because its node is not.
     pub is_node_lost: bool,
+}
+
+/// The runs of a container that have ended.
+#[derive(Clone, Debug, PartialEq)]
+pub struct ContainerExits {
+    /// Their number. Unlike the restart count, it grows before the back-off of a crash loop.
+    pub count: i32,
+    /// The reason and exit code of the last one, unless the kubelet has forgotten them.
+    pub last: Option<Arc<str>>,
+}
+
+impl ContainerExits {
+    fn of(container: &ContainerStatus) -> Option<Self> {
+        let mut states = container.state.iter().chain(&container.last_state);
+        let last_exit = states.find_map(|state| state.terminated.as_ref());
+        let is_running = container
+            .state
+            .as_ref()
+            .is_some_and(|state| state.running.is_some());
+
+        let awaits_restart = last_exit.is_some() && !is_running;
+        let count = container
+            .restart_count
+            .saturating_add(awaits_restart.into());
+        if count == 0 {
+            return None;
+        }
+
+        let last = last_exit.map(|exit| {
+            let reason = exit.reason.as_deref().unwrap_or("Error");
+            format!("{reason:.NAME_MAX$} (exit code {})", exit.exit_code).into()
+        });
+        Some(Self { count, last })
+    }
 }
 
 /// The stage of a pod's life.
@@ -183,6 +219,9 @@ impl PodFacts {
 
             // Lifecycle.
             total_restarts,
+            exits: container_status(&status, &container.name)
+                .and_then(ContainerExits::of)
+                .map(Box::new),
             stage: stage(object, &status, container),
             grace_seconds,
             terminating_until: deletion.map(|time| time.0.as_second()),

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
@@ -10,7 +11,7 @@ use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::scaling::workload::{Rollout, WorkloadState};
 use slimfaas_model::spec::FunctionSpec;
 use slimfaas_registry::FunctionReport;
-use slimfaas_registry::pod::{Pod, PodState};
+use slimfaas_registry::pod::{Pod, PodInstance, PodState};
 use slimfaas_registry::view::{Address, BaseUrl, Endpoint};
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -257,6 +258,7 @@ impl SupervisedFunction {
             name: name.into(),
             url: address.cloned().map(BaseUrl::http),
             direct_url: None,
+            instance: next_instance(None),
             state: PodState::Pending(None),
             message: None,
         }
@@ -362,6 +364,9 @@ impl ReplicaState {
         let text = message.as_deref().unwrap_or_default();
         self.failure = next_failure(self.failure.take(), &state, text);
 
+        if matches!(state, PodState::Failed(_)) {
+            self.pod.instance = next_instance(message.clone());
+        }
         self.pod.state = state;
         self.pod.url = address.map(BaseUrl::http);
         self.pod.message = message;
@@ -406,6 +411,15 @@ impl Replica {
                 _ = stop.wait_for(|stop| matches!(stop, Stop::Now)) => return,
             }
         }
+    }
+}
+
+/// Returns the instance of a process that is yet to start.
+fn next_instance(last_exit: Option<Arc<str>>) -> PodInstance {
+    static NEXT_ID: AtomicU64 = AtomicU64::new(0);
+    PodInstance {
+        id: NEXT_ID.fetch_add(1, Ordering::Relaxed),
+        last_exit,
     }
 }
 

@@ -16,7 +16,7 @@ mod proof;
 mod result_callback;
 
 pub use self::applied::{AppliedOptions, reject_delay};
-pub use self::completion::Reporter;
+pub use self::completion::{ReportStatus, Reporter};
 pub use self::deliver::{Content, Delivered, Deliveries, Delivery};
 pub use self::enqueue::{
     Accepted, AcceptedEvent, BodyUpload, EventReceipt, Intake, IntakeFuture, LOGGED_BODY_BYTES_MAX,

@@ -1,9 +1,13 @@
 //! The pods of a function, as an orchestrator reports them. Pure.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use slimfaas_model::net::address::BaseUrl;
 use slimfaas_platform::clock::Tick;
+
+/// Time after the end of a pod in which its last responses and completion reports may still arrive.
+pub const POD_END_GRACE: Duration = Duration::from_secs(3);
 
 /// A pod of a function; in local mode, a process.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -14,6 +18,8 @@ pub struct Pod {
     pub url: Option<BaseUrl>,
     /// URL for requests that must reach this pod, if it differs from `url`.
     pub direct_url: Option<BaseUrl>,
+    /// The present or next run of the serving container.
+    pub instance: PodInstance,
     /// Current lifecycle state.
     pub state: PodState,
     /// The orchestrator's explanation of a failed or pending state.
@@ -25,6 +31,35 @@ impl Pod {
     pub fn is_ready(&self) -> bool {
         self.state == PodState::Ready
     }
+
+    /// Describes how this instance has ended, given the `current` pods of its function. Returns
+    /// `None` while it may still work, as it does when it is unready or terminating.
+    pub fn end(&self, current: &[Self]) -> Option<String> {
+        let name = &self.name;
+        let mut namesakes = current.iter().filter(|pod| pod.name == *name);
+        if namesakes
+            .clone()
+            .any(|pod| pod.instance.id == self.instance.id)
+        {
+            return None;
+        }
+
+        let restarted = namesakes.find(|pod| pod.state != PodState::Terminating);
+        match restarted.and_then(|pod| pod.instance.last_exit.as_ref()) {
+            Some(exit) => Some(format!("pod {name} ended: {exit}")),
+            None => Some(format!("pod {name} was deleted or evicted")),
+        }
+    }
+}
+
+/// One run of a pod's serving container. The pod's name outlasts a restart, and in a StatefulSet
+/// also a replacement.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PodInstance {
+    /// An id that is the same on all gateways, and changes when the container exits.
+    pub id: u64,
+    /// The end of the previous run, such as `OOMKilled (exit code 137)`.
+    pub last_exit: Option<Arc<str>>,
 }
 
 /// The lifecycle state of a pod.

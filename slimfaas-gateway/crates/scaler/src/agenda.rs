@@ -989,6 +989,7 @@ mod tests {
                 name: format!("pod-{number}").into(),
                 url: Some(BaseUrl::http(Address::Socket(([127, 0, 0, 1], 1).into()))),
                 direct_url: None,
+                instance: Default::default(),
                 state: PodState::Starting,
                 message: None,
             });

@@ -234,6 +234,7 @@ mod tests {
             name: format!("f-{number}").into(),
             url: None,
             direct_url: None,
+            instance: Default::default(),
             state,
             message: None,
         };

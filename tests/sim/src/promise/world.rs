@@ -7,7 +7,7 @@ use slimfaas_model::spec::WhenFull;
 use slimfaas_store::state::queue::admission::response_bytes_max;
 use slimfaas_store::state::queue::call::{CallResponse, DropReason, ResponseContent};
 use slimfaas_store::state::queue::command::{Assignment, Command, QueueQuota, Reply};
-use slimfaas_store::state::queue::request::{AttemptEnd, PeerRun, RequestPhase};
+use slimfaas_store::state::queue::request::{AttemptEnd, PeerRun, ReportedOutcome};
 use slimfaas_store::test_util::queue::{AppliedCommand, QueueMachine};
 
 use super::oracle::{PromiseOracle, ResultProgress, is_dead};
@@ -448,7 +448,7 @@ impl QueueWorld {
         } else if let Some(status) = plan.bad_status {
             (ANSWER_MS, AttemptEnd::Status(status))
         } else if function.reports {
-            (ANSWER_MS, AttemptEnd::Status(202))
+            (ANSWER_MS, AttemptEnd::AcceptedBy(assignment.to.node))
         } else if plan.work_ms > assignment.timeout_ms {
             (assignment.timeout_ms, AttemptEnd::TimedOut)
         } else {
@@ -524,18 +524,11 @@ impl QueueWorld {
     }
 
     fn report_success(&mut self, id: RequestId) -> Verdict {
-        // During a later attempt, a durable call takes a report only if that attempt gets a 202.
-        let is_conditional = self.store.request(id).is_some_and(|queued| {
-            matches!(queued.phase, RequestPhase::Running { .. }) && queued.extras.is_some()
-        });
-        if !is_conditional {
-            self.oracle.succeeded(id);
-        }
-
+        self.oracle.succeeded(id);
         self.oracle.count("completion reports");
         self.propose(Command::CompletionReport {
             id,
-            succeeded: true,
+            report: ReportedOutcome::Success,
         })
     }
 }
@@ -579,7 +572,15 @@ impl QueueWorld {
             }
             QueueFault::Pause => self.pause(index, self.rng.chance(0.6)),
             QueueFault::Release => {
-                self.propose(Command::Released(self.functions[index].id.clone()))
+                // Each gateway calls a pod of its own. The reports of the replaced one still arrive,
+                // as if it had handed its work on.
+                let function = function.id.clone();
+                self.propose(Command::PodEnded {
+                    function: function.clone(),
+                    pod: self.gateways[0].node,
+                    reason: "deleted".to_owned(),
+                })?;
+                self.propose(Command::Released(function))
             }
             QueueFault::HalveQuota => {
                 self.quota.function_bytes /= 2;

@@ -115,13 +115,16 @@ pub fn failure_reason(queued: &QueuedRequest) -> FailureReason {
                 FailureReason::NonRetryableResponse
             }
         }
-        AttemptEnd::Failed(_) | AttemptEnd::PeerLost => FailureReason::TransportError,
+        AttemptEnd::Failed(_) | AttemptEnd::PeerLost | AttemptEnd::PodEnded(_) => {
+            FailureReason::TransportError
+        }
         AttemptEnd::Denied(_) | AttemptEnd::Undecided => FailureReason::AccessDenied,
         AttemptEnd::ReportTimedOut => FailureReason::CallbackTimeout,
         AttemptEnd::ReportedFailure => FailureReason::CallbackError,
         AttemptEnd::TimedOut
         | AttemptEnd::Returned
         | AttemptEnd::ReportedSuccess
+        | AttemptEnd::AcceptedBy(_)
         | AttemptEnd::AcceptedAsSuccess => FailureReason::DeliveryTimeout,
     }
 }

@@ -25,7 +25,8 @@ use slimfaas_platform::clock;
 use slimfaas_proxy::budget::body::{BodyBudget, BodyGrant, Buffer};
 use slimfaas_proxy::budget::{Budget, Exhausted};
 use slimfaas_proxy::queued::{
-    Accepted, AcceptedEvent, BodyUpload, EventReceipt, Intake, IntakeFuture, Receipt, Reporter,
+    Accepted, AcceptedEvent, BodyUpload, EventReceipt, Intake, IntakeFuture, Receipt, ReportStatus,
+    Reporter,
 };
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_registry::view::Function;
@@ -33,7 +34,7 @@ use slimfaas_store::bodies::{Bodies, StoredBody, Upload, UploadError};
 use slimfaas_store::state::queue::admission::{self, Room};
 use slimfaas_store::state::queue::call::{IdempotencyKey, ResultRetention};
 use slimfaas_store::state::queue::command::{Command, Enqueue, NewCall, QueueQuota, Reply};
-use slimfaas_store::state::queue::request::LogPosition;
+use slimfaas_store::state::queue::request::{LogPosition, ReportedOutcome};
 use slimfaas_store::{REQUEST_OVERHEAD_BYTES, Store, StoreError};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
@@ -479,7 +480,7 @@ impl IntakeShared {
         &self,
         function: &FunctionId,
         id: RequestId,
-        succeeded: bool,
+        status: ReportStatus,
         reporter: Reporter,
     ) -> Result<(), Rejection> {
         let not_stored = |error: StoreError| {
@@ -503,7 +504,14 @@ impl IntakeShared {
             return Err(Rejection::NotFound);
         }
 
-        let command = Command::CompletionReport { id, succeeded };
+        let report = match (status, reporter) {
+            (ReportStatus::Success, Reporter::Identified) => ReportedOutcome::Success,
+            (ReportStatus::Success, Reporter::Anonymous) => ReportedOutcome::AnonymousSuccess,
+            (ReportStatus::Failure { attempt }, _) => {
+                attempt.map_or(ReportedOutcome::Failure, ReportedOutcome::FailureOf)
+            }
+        };
+        let command = Command::CompletionReport { id, report };
         self.store
             .propose(command, STORE_TIMEOUT)
             .await
@@ -586,7 +594,7 @@ impl Intake for QueueIntake {
         &'a self,
         function: &'a FunctionId,
         id: &'a str,
-        succeeded: bool,
+        status: ReportStatus,
         reporter: Reporter,
     ) -> IntakeFuture<'a, ()> {
         Box::pin(async move {
@@ -595,7 +603,7 @@ impl Intake for QueueIntake {
                 return Ok(());
             };
 
-            self.0.call_back(function, id, succeeded, reporter).await
+            self.0.call_back(function, id, status, reporter).await
         })
     }
 }

@@ -16,16 +16,17 @@ use slimfaas_model::stats::{STATUS_CLASSES, status_class};
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_platform::drain;
 use slimfaas_proxy::budget::body::BodyMemory;
-use slimfaas_proxy::headers::{self, ELEMENT_ID, PROVENANCE, TRY_NUMBER};
+use slimfaas_proxy::headers::{self, ATTEMPT, ELEMENT_ID, PROVENANCE, TRY_NUMBER};
 use slimfaas_proxy::queued::{Content, Delivered, Delivery, DeliveryDenied, ResponsePart};
 use slimfaas_proxy::slot::{CallAttempt, Slot};
 use slimfaas_registry::Registry;
+use slimfaas_registry::pod::POD_END_GRACE;
 use slimfaas_registry::usage::QueueCounts;
 use slimfaas_registry::view::Function;
 use slimfaas_registry::wake::Wake;
 use slimfaas_store::bodies::{Bodies, Missing};
 use slimfaas_store::state::queue::call::{CallResponse, ResponseContent};
-use slimfaas_store::state::queue::command::{Assignment, Command};
+use slimfaas_store::state::queue::command::{Assignment, Command, Reply};
 use slimfaas_store::state::queue::function::FunctionQueue;
 use slimfaas_store::state::queue::request::AttemptEnd;
 use slimfaas_store::status::MemberStatus;
@@ -35,6 +36,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::MissedTickBehavior;
 
 use super::dead_letter_log::DeadLetterLog;
+use super::ended_pods::PodEndTracker;
 use super::options;
 use super::releases::{ReleaseFacts, ReleaseTracker};
 use super::response::Recorder;
@@ -234,6 +236,7 @@ pub struct QueueWorker {
     is_leader: bool,
     dead_letter_log: DeadLetterLog,
     releases: ReleaseTracker,
+    ended_pods: PodEndTracker,
 }
 
 impl QueueWorker {
@@ -262,6 +265,7 @@ impl QueueWorker {
             is_leader: false,
             dead_letter_log: DeadLetterLog::default(),
             releases: ReleaseTracker::default(),
+            ended_pods: PodEndTracker::default(),
         }
     }
 
@@ -553,10 +557,38 @@ impl QueueWorker {
                 self.update_demand(function, demand);
             }
 
+            self.watch_pods(&id, function, queue.as_ref());
             self.watch_release(&id, function.map(Arc::as_ref), queue.as_ref());
             if self.is_leader {
                 self.reconcile_settings(id, function.map(Arc::as_ref), queue.as_ref());
             }
+        }
+    }
+
+    /// Proposes to end the attempts that await a report from a pod that has ended.
+    fn watch_pods(
+        &mut self,
+        id: &FunctionId,
+        function: Option<&Arc<Function>>,
+        queue: Option<&FunctionQueue>,
+    ) {
+        let Some(queue) = queue else {
+            self.ended_pods.forget(id);
+            return;
+        };
+        // The pods of a removed function may go on. They are compared if it returns.
+        let Some(function) = function else { return };
+
+        let commands = self.ended_pods.observe(function);
+        if queue.running + queue.accepted == 0 {
+            return;
+        }
+        for command in commands {
+            let store = self.store.clone();
+            self.proposals.spawn(async move {
+                tokio::time::sleep(POD_END_GRACE).await;
+                propose(&store, command).await;
+            });
         }
     }
 
@@ -784,13 +816,13 @@ async fn wait_for_outcome(
 
     let mut body_start = Vec::new();
     let end = match report {
+        Ok(delivered) if accepted_is_success && delivered.is_accepted() => {
+            AttemptEnd::AcceptedAsSuccess
+        }
+        Ok(Delivered::AcceptedBy(pod)) => AttemptEnd::AcceptedBy(pod),
         Ok(Delivered::Response(mut response)) => {
             body_start = std::mem::take(&mut response.body_start);
-            if accepted_is_success && response.status == StatusCode::ACCEPTED {
-                AttemptEnd::AcceptedAsSuccess
-            } else {
-                response.into()
-            }
+            response.into()
         }
         Ok(Delivered::TimedOut) => AttemptEnd::TimedOut,
         Ok(Delivered::Failed(error)) => AttemptEnd::Failed(error),
@@ -822,6 +854,9 @@ fn count(stats: &AsyncStats, took: Duration, end: Option<&Delivered>) {
     stats.attempt_duration.record(took.as_secs_f64(), &[]);
     stats.count_attempt(match end {
         Some(Delivered::Response(response)) => STATUS_CLASSES[status_class(response.status)],
+        Some(Delivered::AcceptedBy(_)) => {
+            STATUS_CLASSES[status_class(StatusCode::ACCEPTED.as_u16())]
+        }
         Some(Delivered::TimedOut) => "timeout",
         Some(Delivered::Failed(_)) => "failed",
         Some(Delivered::Denied(_)) => "denied",
@@ -854,10 +889,11 @@ fn saturating_u32(count: u64) -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
 }
 
-/// Repeats the proposal until it is stored or the store has stopped.
+/// Repeats the proposal until it has nothing more to do, or the store has stopped.
 async fn propose(store: &Store, command: Command) {
     loop {
         match store.propose(command.clone(), PROPOSE_TIMEOUT).await {
+            Ok(Reply::Changed { more: true, .. }) => {}
             Ok(_) | Err(StoreError::Stopped | StoreError::TooLarge) => return,
             Err(_temporary) => tokio::time::sleep(PROPOSE_RETRY).await,
         }
@@ -908,6 +944,7 @@ fn decode(
     };
     headers::set_received_at(headers, assignment.id.unix_millis());
     headers.insert(ELEMENT_ID, id);
+    headers.insert(ATTEMPT, HeaderValue::from(assignment.attempt));
     headers.insert(TRY_NUMBER, HeaderValue::from(assignment.try_number));
     headers.insert(LAST_TRY, HeaderValue::from_static(last_try_value));
 
@@ -926,6 +963,7 @@ fn decode(
             1 => CallAttempt::First,
             _ => CallAttempt::Retry { after: None },
         },
+        is_last_try: assignment.is_last_try,
         timeout: Duration::from_millis(assignment.timeout_ms),
         response: None,
         accepted: None,

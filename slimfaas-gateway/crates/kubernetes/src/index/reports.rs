@@ -98,6 +98,7 @@ fn pod_report(index: &Index, id: &FunctionId, pod: &TrackedPod) -> Pod {
         name: Arc::clone(&facts.name),
         url,
         direct_url,
+        instance: pod.instance(),
         state,
         message: message.map(Into::into),
     }

@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use slimfaas_kube_objects::object::Uid;
 use slimfaas_kube_objects::pod::{PodFacts, Stage};
+use slimfaas_model::hash::stable_hash;
 use slimfaas_model::scaling::workload::WakeStep;
 use slimfaas_platform::clock::{Instant, Tick};
-use slimfaas_registry::pod::PodState;
+use slimfaas_registry::pod::{PodInstance, PodState};
 use slimfaas_registry::start::StartPhase;
 
 use crate::readiness::{ProbeResult, ProbeState, ProbeTarget};
@@ -158,6 +159,15 @@ impl TrackedPod {
         probe.state == ProbeState::Ready
             && self.facts.stage == Stage::Running
             && self.facts.others_ready
+    }
+
+    pub(super) fn instance(&self) -> PodInstance {
+        let exits = self.facts.exits.as_ref();
+        let count = exits.map_or(0, |exits| exits.count);
+        PodInstance {
+            id: stable_hash(&[self.facts.uid.as_bytes(), &count.to_be_bytes()]),
+            last_exit: exits.and_then(|exits| exits.last.clone()),
+        }
     }
 
     pub(super) fn state(&self) -> PodState {

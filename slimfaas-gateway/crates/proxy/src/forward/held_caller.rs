@@ -244,6 +244,7 @@ mod tests {
                 ([10, 0, 0, ordinal], 80).into(),
             ))),
             direct_url: None,
+            instance: Default::default(),
             state: state.clone(),
             message: None,
         });

@@ -3,14 +3,14 @@
 //! The caller of a request gets its id in the 202, so the id proves nothing. A report counts by
 //! where it comes from.
 
-use http::{header, request};
+use http::{HeaderMap, header, request};
 use slimfaas_model::access::caller::Caller;
 use slimfaas_registry::view::Function;
 
 use crate::authorize::visibility;
 use crate::context::connection::Connection;
 use crate::rejection::Rejection;
-use crate::wire::headers::{CALLBACK, is_forwarded};
+use crate::wire::headers::{self, ATTEMPT, CALLBACK, is_forwarded};
 
 /// The sender of an authorized report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,6 +20,33 @@ pub enum Reporter {
     /// A direct client of a function whose replicas look like any other client. It may be the
     /// request's caller, so it decides neither a kept result nor a result callback.
     Anonymous,
+}
+
+/// The outcome that a report states.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReportStatus {
+    /// The work is done, whichever attempt has done it.
+    Success,
+    /// One attempt has failed.
+    Failure {
+        /// The value of the report's [`ATTEMPT`] header; `None` means the attempt in progress.
+        attempt: Option<u32>,
+    },
+}
+
+impl ReportStatus {
+    /// Parses the last segment of a report's path, and its headers.
+    pub(crate) fn parse(status: &str, headers: &HeaderMap) -> Result<Self, Rejection> {
+        if status.eq_ignore_ascii_case("success") {
+            return Ok(Self::Success);
+        }
+
+        let attempt = headers::text(headers, ATTEMPT).map(str::parse).transpose();
+        let attempt = attempt.map_err(|_not_a_number| {
+            Rejection::BadRequest("SlimFaas-Attempt must be the number that came with the call")
+        })?;
+        Ok(Self::Failure { attempt })
+    }
 }
 
 /// Checks that a report comes from a replica of `function` or from an internal caller, as far as

@@ -14,6 +14,9 @@ use slimfaas_model::function::{FunctionId, StoredPart};
 use slimfaas_model::queue::delivery::CompleteResponse;
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_platform::drain;
+use slimfaas_registry::Registry;
+use slimfaas_registry::pod::{POD_END_GRACE, Pod};
+use slimfaas_registry::view::Function;
 use slimfaas_telemetry::tracer::AttemptResult;
 use tokio::sync::{mpsc, oneshot};
 
@@ -61,6 +64,8 @@ pub struct Delivery {
     pub provenance: Bytes,
     /// Whether an earlier attempt has failed.
     pub attempt: CallAttempt,
+    /// A failure makes the call a dead letter.
+    pub is_last_try: bool,
     /// Maximum time from sending the request to the end of the response.
     pub timeout: Duration,
     /// Receives the response while it arrives, if the call has a result or a callback.
@@ -106,6 +111,8 @@ impl Content {
 pub enum Delivered {
     /// The function sent a complete response.
     Response(CompleteResponse),
+    /// The pod instance with this id sent a complete response with the status 202.
+    AcceptedBy(u64),
     /// The response did not end within the timeout.
     TimedOut,
     /// The request was sent and got no complete response, for this reason.
@@ -114,6 +121,17 @@ pub enum Delivered {
     Denied(DeliveryDenied),
     /// Nothing was sent: no slot was free, or no replica accepted a connection.
     Unsent,
+}
+
+impl Delivered {
+    /// Returns whether the function has responded with 202.
+    pub fn is_accepted(&self) -> bool {
+        match self {
+            Self::Response(response) => response.status == StatusCode::ACCEPTED,
+            Self::AcceptedBy(_) => true,
+            Self::TimedOut | Self::Failed(_) | Self::Denied(_) | Self::Unsent => false,
+        }
+    }
 }
 
 /// Deliveries for one core, bounded by the slots of all functions.
@@ -170,6 +188,7 @@ async fn deliver(core: Rc<Core>, mut delivery: Delivery, mut drain: drain::Watch
                 caller: provenance.caller(function, delivery.is_internal),
                 provenance,
                 attempt: delivery.attempt,
+                is_last_try: delivery.is_last_try,
                 timeout,
                 sink,
                 accepted: delivery.accepted,
@@ -265,6 +284,7 @@ fn result_sink(
 fn span_result(delivered: &Delivered) -> Option<AttemptResult> {
     match delivered {
         Delivered::Response(response) => Some(AttemptResult::Status(response.status)),
+        Delivered::AcceptedBy(_) => Some(AttemptResult::Status(StatusCode::ACCEPTED.as_u16())),
         Delivered::TimedOut => Some(AttemptResult::Failed("response-timeout")),
         Delivered::Failed(_) => Some(AttemptResult::Failed("response-failed")),
         Delivered::Denied(_) => Some(AttemptResult::Failed("denied")),
@@ -279,6 +299,7 @@ struct QueuedAttempt<'a> {
     caller: Caller,
     provenance: Provenance,
     attempt: CallAttempt,
+    is_last_try: bool,
     timeout: Duration,
     sink: Option<ResultSink>,
     accepted: Option<oneshot::Sender<Slot>>,
@@ -320,8 +341,7 @@ impl QueuedAttempt<'_> {
             }
 
             let outcome = self.send_to(core, &mut placement, &slot).await;
-            if let Delivered::Response(response) = &outcome
-                && response.status == StatusCode::ACCEPTED.as_u16()
+            if outcome.is_accepted()
                 && slot.endpoint.accepted.get() < ACCEPTED_PER_POD_MAX
                 && let Some(worker) = self.accepted.take()
             {
@@ -371,15 +391,34 @@ impl QueuedAttempt<'_> {
             Err(reason) => return Delivered::Denied(reason),
         };
 
-        let sent = exchange::send(
+        // Any pod of a Service may get the request.
+        let endpoint = placement.endpoint(slot);
+        let pod = if endpoint.url.is_service {
+            None
+        } else {
+            function.pods.iter().find(|pod| pod.name == endpoint.pod)
+        };
+
+        // A pod whose node has disappeared does not close its connections.
+        let abandoned = async {
+            let end = pod_end(registry, &function, pod).await;
+            tokio::time::sleep(POD_END_GRACE).await;
+            end
+        };
+        let sink = self.sink.as_ref();
+        let sending = exchange::send(
             &core.pool,
             authorized,
-            placement.endpoint(slot),
+            endpoint,
             &self.outbound,
             self.timeout,
-            self.sink.as_ref(),
-        )
-        .await;
+            sink,
+        );
+        let sent = tokio::select! {
+            biased; // a response counts even if its pod has ended
+            sent = sending => sent,
+            end = abandoned => return Delivered::Failed(end),
+        };
 
         let outcome = match &sent {
             Ok(response) => ReplicaOutcome::of_status(response.status),
@@ -391,7 +430,21 @@ impl QueuedAttempt<'_> {
             Ok(response) => {
                 // The function's idle time starts at the end of the response.
                 function.live.calls.note_call(Tick::of(clock::now()));
-                Delivered::Response(response)
+                match pod {
+                    Some(pod) if response.status == StatusCode::ACCEPTED => {
+                        Delivered::AcceptedBy(pod.instance.id)
+                    }
+                    _ => Delivered::Response(response),
+                }
+            }
+            // The connection breaks before the orchestrator knows why. Only a dead letter is worth
+            // the wait for that.
+            Err(ForwardFailure::Final(rejection @ Rejection::ResponseFailed))
+                if self.is_last_try =>
+            {
+                let end =
+                    tokio::time::timeout(POD_END_GRACE, pod_end(registry, &function, pod)).await;
+                Delivered::Failed(end.unwrap_or_else(|_elapsed| rejection.name().to_owned()))
             }
             Err(ForwardFailure::Unsent(_)) => Delivered::Unsent,
             Err(ForwardFailure::Final(Rejection::ResponseTimeout { .. })) => Delivered::TimedOut,
@@ -401,5 +454,23 @@ impl QueuedAttempt<'_> {
                 Delivered::Failed("failed to send the request body".to_owned())
             }
         }
+    }
+}
+
+/// Waits until a pod instance has ended, and describes its end. It never resolves for an unknown pod,
+/// or for a function that has left the view, whose pods may go on.
+async fn pod_end(registry: &Registry, function: &Function, pod: Option<&Pod>) -> String {
+    loop {
+        // Subscribe before reading the view, so that no change is missed.
+        let mut changed = std::pin::pin!(function.live.changed());
+        changed.as_mut().enable();
+
+        if let Some(pod) = pod
+            && let Some(current) = registry.view().function(&function.id)
+            && let Some(end) = pod.end(&current.pods)
+        {
+            return end;
+        }
+        changed.await;
     }
 }

@@ -22,7 +22,7 @@ use slimfaas_registry::view::Function;
 use slimfaas_telemetry::propagation::{self, is_context_header};
 
 use super::applied::AppliedOptions;
-use super::completion::Reporter;
+use super::completion::{ReportStatus, Reporter};
 use super::deliver::Content;
 use super::options::{
     CallHeaders, Delay, Header, KeyScope, OrderingScope, ScopedKey, header_list, ordering_digest,
@@ -184,7 +184,7 @@ pub trait Intake: Send + Sync + 'static {
         &'a self,
         function: &'a FunctionId,
         id: &'a str,
-        succeeded: bool,
+        status: ReportStatus,
         reporter: Reporter,
     ) -> IntakeFuture<'a, ()>;
 }
@@ -670,9 +670,9 @@ pub(crate) async fn complete(
     let _share = connection.admit_to(destination, || connection.client(&head.headers))?;
 
     let intake = intake.ok_or(Rejection::NoStore)?;
-    let succeeded = report.status.eq_ignore_ascii_case("success");
+    let status = ReportStatus::parse(report.status, &head.headers)?;
     intake
-        .called_back(function, report.id, succeeded, reporter)
+        .called_back(function, report.id, status, reporter)
         .await?;
     Ok(Response::new(Body::empty()))
 }

@@ -102,6 +102,7 @@ mod tests {
             name: format!("db-{ordinal}").into(),
             url: Some(BaseUrl::http(address)),
             direct_url: None,
+            instance: Default::default(),
             state,
             message: None,
         }

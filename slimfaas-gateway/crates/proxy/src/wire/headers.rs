@@ -15,6 +15,8 @@ pub const CALL_PATH: &str = "slimfaas-call-path";
 
 /// Header with the number of the current attempt, starting at 1.
 pub const TRY_NUMBER: HeaderName = HeaderName::from_static("slimfaas-try-number");
+/// The sequence number of an attempt, which a failure report repeats. It is never reused for a call.
+pub const ATTEMPT: HeaderName = HeaderName::from_static("slimfaas-attempt");
 
 /// Header with the time at which the gateway received a queued request or an event.
 const RECEIVED_AT: HeaderName = HeaderName::from_static("slimfaas-received-at");
@@ -165,13 +167,14 @@ fn remove_hop_by_hop(headers: &mut HeaderMap) {
 
 /// Headers that clients cannot send to functions: functions trust them to come from this gateway or
 /// from SlimFaas (.NET), or they are addressed to the gateway.
-const RESERVED: [&str; 13] = [
+const RESERVED: [&str; 14] = [
     "slimfaas-callback",
     "slimfaas-call-path",
     "slimfaas-call-state",
     "slimfaas-scheduled-at",
     "slimfaas-received-at",
     "slimfaas-element-id",
+    "slimfaas-attempt",
     "slimfaas-try-number",
     "slimfaas-last-try",
     "slimfaas-stream-name",

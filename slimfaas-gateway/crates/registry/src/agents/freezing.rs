@@ -220,6 +220,7 @@ mod tests {
             name: name.into(),
             url: None,
             direct_url: None,
+            instance: Default::default(),
             state: PodState::Ready,
             message: None,
         }

@@ -236,6 +236,7 @@ mod tests {
             name: "a".into(),
             url: None,
             direct_url: None,
+            instance: Default::default(),
             state: PodState::Ready,
             message: None,
         }];

@@ -121,6 +121,7 @@ impl TestCluster {
             name: format!("f-{number}").into(),
             url: Some(BaseUrl::http(Address::Socket(([127, 0, 0, 1], 1).into()))),
             direct_url: None,
+            instance: Default::default(),
             state: state.clone(),
             message: None,
         });

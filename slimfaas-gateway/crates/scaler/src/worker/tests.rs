@@ -128,6 +128,7 @@ fn starting_pod(function: &str, number: u32) -> Pod {
         name: format!("{function}-{number}").into(),
         url: Some(BaseUrl::http(Address::Socket(([127, 0, 0, 1], 1).into()))),
         direct_url: None,
+        instance: Default::default(),
         state: PodState::Starting,
         message: None,
     }

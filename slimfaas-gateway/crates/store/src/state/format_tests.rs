@@ -16,7 +16,7 @@ use crate::state::documents::command::{DocumentCommand, DocumentPart};
 use crate::state::entry::{Batch, BatchReply, decode_entry, encode_entry};
 use crate::state::jobs::command::{self as job, JobCommand, NewRun, NewSchedule};
 use crate::state::queue::command::{Command, Enqueue, Limit, QueueQuota, Reply, ScheduledWork};
-use crate::state::queue::request::{AttemptEnd, LogPosition, PeerRun, Policy};
+use crate::state::queue::request::{AttemptEnd, LogPosition, PeerRun, Policy, ReportedOutcome};
 use crate::test_util::cluster::job_share;
 use crate::test_util::tables::MemoryTables;
 
@@ -163,7 +163,7 @@ fn admin_entries() -> Vec<Entry> {
     };
     let report = Command::CompletionReport {
         id: id(9),
-        succeeded: true,
+        report: ReportedOutcome::Success,
     };
     let purge = Command::Purge {
         function: function(),

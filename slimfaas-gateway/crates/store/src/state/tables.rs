@@ -65,6 +65,8 @@ pub enum StateTable {
     Turns = 22,
     /// Run of a job that has not ended → the receiver of its outcome.
     JobCallbacks = 23,
+    /// Function's number, pod instance, sequence number → request that awaits that pod's report.
+    Accepted = 24,
 }
 
 impl StateTable {

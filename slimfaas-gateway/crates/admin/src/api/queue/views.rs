@@ -70,7 +70,9 @@ pub(in crate::api) fn not_before(queued: &QueuedRequest) -> Option<String> {
 fn attempt_status(attempt: &AttemptRecord) -> AttemptStatus {
     let error = match &attempt.end {
         AttemptEnd::Redirected { error, .. } => Some(redact_query(error)),
-        AttemptEnd::Failed(error) | AttemptEnd::Denied(error) => Some(error.clone()),
+        AttemptEnd::Failed(error) | AttemptEnd::Denied(error) | AttemptEnd::PodEnded(error) => {
+            Some(error.clone())
+        }
         _ => None,
     };
     let retry_after_seconds = match attempt.end {
@@ -94,9 +96,10 @@ pub(in crate::api) fn attempt_outcome(end: &AttemptEnd) -> AttemptOutcome {
         AttemptEnd::Status(_)
         | AttemptEnd::RetryAfter { .. }
         | AttemptEnd::Redirected { .. }
+        | AttemptEnd::AcceptedBy(_)
         | AttemptEnd::AcceptedAsSuccess => AttemptOutcome::Status,
         AttemptEnd::TimedOut => AttemptOutcome::TimedOut,
-        AttemptEnd::Failed(_) => AttemptOutcome::Failed,
+        AttemptEnd::Failed(_) | AttemptEnd::PodEnded(_) => AttemptOutcome::Failed,
         AttemptEnd::Denied(_) => AttemptOutcome::Denied,
         AttemptEnd::Returned | AttemptEnd::Undecided => AttemptOutcome::Returned,
         AttemptEnd::PeerLost => AttemptOutcome::GatewayLost,

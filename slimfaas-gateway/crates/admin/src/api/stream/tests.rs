@@ -46,6 +46,7 @@ fn pod(name: &str, state: PodState, message: Option<&str>) -> Pod {
         name: name.into(),
         url,
         direct_url: None,
+        instance: Default::default(),
         state,
         message: message.map(Into::into),
     }

@@ -82,6 +82,7 @@ fn pod(number: usize, state: &PodState) -> Pod {
         name: format!("catalog-{number}").into(),
         url: Some(BaseUrl::http(Address::Socket(([127, 0, 0, 1], 1).into()))),
         direct_url: None,
+        instance: Default::default(),
         state: state.clone(),
         message: None,
     }

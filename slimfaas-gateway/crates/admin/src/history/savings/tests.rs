@@ -182,6 +182,7 @@ async fn a_dry_run_whose_agent_falls_silent_does_not_count_as_asleep() {
         name: "db-0".into(),
         url: None,
         direct_url: None,
+        instance: Default::default(),
         state: PodState::Ready,
         message: None,
     });

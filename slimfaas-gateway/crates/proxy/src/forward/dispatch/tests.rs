@@ -178,6 +178,7 @@ fn put_named(
         name: (*name).into(),
         url: Some(url.clone()),
         direct_url: None,
+        instance: Default::default(),
         state: PodState::Ready,
         message: None,
     };

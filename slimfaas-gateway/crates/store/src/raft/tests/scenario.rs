@@ -23,7 +23,9 @@ use crate::state::queue::call::{
 };
 use crate::state::queue::command::{Command, Enqueue, NewCall, QueueQuota, ScheduledWork};
 use crate::state::queue::plan::{DUE_MAX, REQUEST_OVERHEAD_BYTES};
-use crate::state::queue::request::{ATTEMPTS_KEPT, AttemptEnd, LogPosition, PeerRun, Policy};
+use crate::state::queue::request::{
+    ATTEMPTS_KEPT, AttemptEnd, LogPosition, PeerRun, Policy, ReportedOutcome,
+};
 use crate::state::queue::retry::LOSSES_FREE;
 use crate::state::version::VERSION_MAX;
 use crate::test_util::cluster::{function, id, job_share};
@@ -329,6 +331,9 @@ fn attempt_ends() -> Vec<AttemptEnd> {
         AttemptEnd::ReportedFailure,
         AttemptEnd::ReportedSuccess,
         AttemptEnd::AcceptedAsSuccess,
+        AttemptEnd::AcceptedBy(1),
+        AttemptEnd::AcceptedBy(2),
+        AttemptEnd::PodEnded("evicted".to_owned()),
     ]);
     ends
 }
@@ -347,6 +352,12 @@ fn attempts(log: &mut ScenarioLog) {
         }
     }
 
+    log.entry([Command::PodEnded {
+        function: function("ends"),
+        pod: 1,
+        reason: "evicted".to_owned(),
+    }]);
+
     let delays_ms = [vec![0; ATTEMPTS_KEPT], vec![DELAY_MS]].concat();
     log.entry([configure("ends", u32::MAX, policy(&delays_ms))]);
     let id = log.enqueue("ends");
@@ -357,17 +368,25 @@ fn attempts(log: &mut ScenarioLog) {
 /// Applies each command about one request in each of its phases, while another request waits for
 /// its slot.
 fn phases(log: &mut ScenarioLog) {
-    let commands: [fn(RequestId) -> Command; 7] = [
+    let commands: [fn(RequestId) -> Command; 9] = [
         |id| Command::Enqueue(request(id, "duplicate")),
         |id| complete(id, 1, 200),
         |id| complete(id, 2, 200),
         |id| Command::CompletionReport {
             id,
-            succeeded: true,
+            report: ReportedOutcome::Success,
         },
         |id| Command::CompletionReport {
             id,
-            succeeded: false,
+            report: ReportedOutcome::Failure,
+        },
+        |id| Command::CompletionReport {
+            id,
+            report: ReportedOutcome::AnonymousSuccess,
+        },
+        |id| Command::CompletionReport {
+            id,
+            report: ReportedOutcome::FailureOf(2),
         },
         Command::Replay,
         Command::Delete,
@@ -815,7 +834,7 @@ fn end_calls(log: &mut ScenarioLog, status: u16, body: ResponseContent) {
     log.each([Command::Due, Command::Replay(first)]);
     let report = Command::CompletionReport {
         id: second,
-        succeeded: true,
+        report: ReportedOutcome::Success,
     };
     log.each([report, complete(second, 1, 202)]);
 

@@ -90,6 +90,34 @@ tagged! {
         /// The request was not sent, because the rules that decide whether its caller may send it
         /// are invalid, or unknown to the peer.
         Undecided = 12,
+        /// The pod instance with this id responded with 202, and will send a completion report.
+        AcceptedBy(u64 as fixed) = 13,
+        /// The pod that had responded with 202 has ended without a report, in this way.
+        PodEnded(String as error_text) = 14,
+    }
+}
+
+tagged! {
+    /// The content of a completion report. Of two reports on one attempt, the greater counts.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+    pub enum ReportedOutcome {
+        /// A failure of whichever attempt is in progress, as SlimFaas (.NET) reports it.
+        Failure = 0,
+        /// A failure of the attempt with this sequence number.
+        FailureOf(u32) = 1,
+        /// A success whose sender is not identified, and so may be anyone who knows the call's id.
+        AnonymousSuccess = 2,
+        /// A success from a replica of the function, or from one of its internal callers.
+        Success = 3,
+    }
+}
+
+impl From<ReportedOutcome> for AttemptEnd {
+    fn from(report: ReportedOutcome) -> Self {
+        match report {
+            ReportedOutcome::Failure | ReportedOutcome::FailureOf(_) => Self::ReportedFailure,
+            ReportedOutcome::AnonymousSuccess | ReportedOutcome::Success => Self::ReportedSuccess,
+        }
     }
 }
 
@@ -100,7 +128,7 @@ impl AttemptEnd {
             Self::Status(status)
             | Self::RetryAfter { status, .. }
             | Self::Redirected { status, .. } => Some(*status),
-            Self::AcceptedAsSuccess => Some(202),
+            Self::AcceptedAsSuccess | Self::AcceptedBy(_) => Some(202),
             _ => None,
         }
     }
@@ -115,7 +143,11 @@ impl AttemptEnd {
     pub(super) fn is_decided_by_state(&self) -> bool {
         matches!(
             self,
-            Self::PeerLost | Self::ReportTimedOut | Self::ReportedFailure | Self::ReportedSuccess
+            Self::PeerLost
+                | Self::PodEnded(_)
+                | Self::ReportTimedOut
+                | Self::ReportedFailure
+                | Self::ReportedSuccess
         )
     }
 }

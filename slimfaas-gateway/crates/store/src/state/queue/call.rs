@@ -7,7 +7,7 @@ use slimfaas_model::net::client::ClientId;
 use slimfaas_model::queue::call::CallSecret;
 use slimfaas_model::queue::request::BodyFile;
 
-use crate::state::queue::attempt::AttemptEnd;
+use crate::state::queue::attempt::{AttemptEnd, ReportedOutcome};
 use crate::state::queue::flow::FlowId;
 
 pub use crate::state::callback::{CallOutcome, CallbackTarget};
@@ -105,9 +105,9 @@ record! {
         /// The call was cancelled during an attempt, which keeps its slot and its ordering key
         /// until it ends.
         pub is_cancelled: bool,
-        /// The success or failure that was reported for the attempt in flight. It counts once the
-        /// function answers 202.
-        pub early_report: Option<bool>,
+        /// The report that has arrived during the attempt in flight. It waits for the response, which
+        /// the call's result may need.
+        pub early_report: Option<ReportedOutcome>,
         /// Set if this request is a result callback. The state machine creates callbacks, so they
         /// are in no log entry.
         pub carries: Option<CarriedResponse>,

@@ -8,9 +8,12 @@ use slimfaas_model::net::client::ClientId;
 use slimfaas_model::queue::request::BodyFile;
 
 use crate::state::documents::command::{DocumentCommand, PART_BYTES};
+use crate::state::error_text;
 use crate::state::jobs::command::{JobCommand, NewRun};
 use crate::state::queue::call::{CallOptions, CallResponse, IdempotencyKey, ResponseContent};
-use crate::state::queue::request::{AttemptEnd, LogPosition, PeerRun, Policy, QueuedRequest};
+use crate::state::queue::request::{
+    AttemptEnd, LogPosition, PeerRun, Policy, QueuedRequest, ReportedOutcome,
+};
 pub use crate::state::reply::{Limit, Reply};
 use crate::state::share::Amount;
 use crate::state::version::VERSION_FIRST;
@@ -34,8 +37,8 @@ tagged! {
         CompletionReport {
             /// Id of the queued request.
             id: RequestId,
-            /// True if the function reported success.
-            succeeded: bool,
+            /// The reported outcome.
+            report: ReportedOutcome,
         } = 3,
         /// Runs the timers that are due at the time of the log entry.
         Due = 4,
@@ -180,6 +183,16 @@ tagged! {
         ResultRead(RequestId) = 32,
         /// Refills the retry budget of a function, because it has a new release.
         Released(FunctionId) = 33,
+        /// Fails attempts that await a completion report from a pod that has ended. The reply is
+        /// [`Reply::Changed`].
+        PodEnded {
+            /// The pod's function.
+            function: FunctionId,
+            /// Id of the pod instance, as in [`AttemptEnd::AcceptedBy`].
+            pod: u64,
+            /// Description of the pod's end, for the history of each call.
+            reason: String as error_text,
+        } = 34,
     }
 }
 
@@ -465,6 +478,7 @@ impl Command {
             | Self::DeleteMany(_)
             | Self::Forget { .. }
             | Self::ResultRead(_)
+            | Self::PodEnded { .. }
             | Self::Released(_) => VERSION_FIRST,
         }
     }
@@ -506,6 +520,7 @@ impl Command {
             | Self::DeleteMany(_)
             | Self::Forget { .. }
             | Self::ResultRead(_)
+            | Self::PodEnded { .. }
             | Self::Released(_)
             | Self::DeleteDead { .. }
             | Self::Purge { .. }

@@ -200,9 +200,12 @@ impl Queue {
             Command::Publish(calls) => self.publish(txn, calls),
             Command::Cancel(id) => self.cancel(txn, id),
             Command::ResultRead(id) => self.mark_read(txn, id),
-            Command::CompletionReport { id, succeeded } => {
-                self.apply_report(txn, id, attempt::reported_end(succeeded))
-            }
+            Command::CompletionReport { id, report } => self.apply_report(txn, id, report),
+            Command::PodEnded {
+                function,
+                pod,
+                reason,
+            } => self.end_attempts_of_pod(txn, &function, pod, &reason),
 
             Command::Due => self.run_due_timers(txn),
             Command::PeerUp(peer) => self.peer_up(txn, peer),

@@ -5,7 +5,9 @@ use slimfaas_model::codec::{fixed, record, tagged, trailing};
 use slimfaas_model::net::client::ClientId;
 use slimfaas_model::queue::request::BodyFile;
 
-pub use crate::state::queue::attempt::{AttemptEnd, AttemptRecord, Policy, RETRIES_MAX};
+pub use crate::state::queue::attempt::{
+    AttemptEnd, AttemptRecord, Policy, RETRIES_MAX, ReportedOutcome,
+};
 use crate::state::queue::call::{CallExtras, CallOptions, CarriedResponse, Start};
 use crate::state::queue::flow::{Flow, FlowId, ReadyClass};
 
@@ -151,6 +153,8 @@ record! {
         pub denials: u32 as trailing,
         /// The policy listed the status of the last attempt as one to retry.
         pub was_retryable: bool as trailing,
+        /// The pod instance whose completion report is awaited, if the gateway knew it.
+        pub accepted_by: Option<u64> as trailing,
     }
 }
 
@@ -213,7 +217,12 @@ impl QueuedRequest {
 
     fn last_overdue_report(&self) -> Option<usize> {
         let mut attempts = self.history.iter();
-        attempts.rposition(|attempt| attempt.end == AttemptEnd::ReportTimedOut)
+        attempts.rposition(|attempt| {
+            matches!(
+                attempt.end,
+                AttemptEnd::ReportTimedOut | AttemptEnd::PodEnded(_)
+            )
+        })
     }
 
     pub(super) fn flow(&self) -> FlowId {

@@ -72,6 +72,7 @@ pub(crate) fn decide(
                 ResponseClass::PermanentFailure => NextAction::Dead,
             }
         }
+        AttemptEnd::AcceptedBy(_) => NextAction::AwaitReport,
         AttemptEnd::ReportedSuccess | AttemptEnd::AcceptedAsSuccess => NextAction::Done,
         AttemptEnd::Denied(_) if denials > DENIALS_FREE => NextAction::Dead,
         AttemptEnd::Undecided if denials > UNDECIDED_MAX => NextAction::Dead,
@@ -85,6 +86,7 @@ pub(crate) fn decide(
         AttemptEnd::PeerLost
         | AttemptEnd::TimedOut
         | AttemptEnd::ReportTimedOut
+        | AttemptEnd::PodEnded(_)
         | AttemptEnd::ReportedFailure
         | AttemptEnd::Failed(_) => retry(policy, queued, end, now_ms),
     }

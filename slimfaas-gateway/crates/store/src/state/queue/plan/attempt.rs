@@ -1,23 +1,26 @@
 //! Attempts: their start on a peer, and what follows their end.
 
-use slimfaas_model::function::StoredPart;
+use slimfaas_model::function::{FunctionId, StoredPart};
 use slimfaas_model::id::RequestId;
 use slimfaas_model::queue::delivery;
 
-use super::{Queue, Txn};
+use super::{Queue, Txn, index};
 use crate::state::queue::call::{CallOutcome, CallResponse};
 use crate::state::queue::command::{Assignment, Reply, StateEffect};
 use crate::state::queue::function::FunctionQueue;
 use crate::state::queue::request::{
-    AttemptEnd, AttemptKind, AttemptRecord, PeerRun, QueuedRequest, RequestPhase,
+    AttemptEnd, AttemptKind, AttemptRecord, PeerRun, QueuedRequest, ReportedOutcome, RequestPhase,
 };
 use crate::state::queue::retry::{self, ACCEPTED, NextAction};
-use crate::state::tables::{Result, Tables};
+use crate::state::tables::{Result, StateTable, Tables, pair};
 
 /// Peers enforce the timeout of an attempt themselves, after up to 130 seconds in which they fetch
 /// its body and wait for a slot. If none has reported an end this long after the timeout, the
 /// attempt was lost. The attempts of a peer that is gone end earlier.
 pub(super) const LEASE_GRACE_MS: u64 = 180_000;
+
+/// Attempts that one command ends with their pod, so that no log entry takes long to apply.
+const ENDED_WITH_POD_MAX: u32 = 256;
 
 impl Queue {
     /// Assigns a request that is in no phase to the peer `by`, with a lease for the attempt.
@@ -92,27 +95,27 @@ impl Queue {
         &mut self,
         txn: &mut Txn<'_, impl Tables>,
         id: RequestId,
-        report: AttemptEnd,
+        report: ReportedOutcome,
     ) -> Result<Reply> {
         let Some(mut queued) = super::queued_request(txn.tables, id)? else {
             return Ok(Reply::Stale);
         };
-        let succeeded = report == AttemptEnd::ReportedSuccess;
-        // A durable call, which has extras, takes a report only after a 202. Otherwise, knowing a
-        // call's id would be enough to end it.
-        let takes_late_report = queued.extras.is_none() || queued.is_report_overdue();
+        if matches!(report, ReportedOutcome::FailureOf(attempt) if attempt != queued.attempts) {
+            return Ok(Reply::Stale);
+        }
+        let is_final = is_final_success(&queued, report);
 
         match (queued.phase, &mut queued.extras) {
             (RequestPhase::Running { .. }, Some(extras)) => {
-                extras.early_report = extras.early_report.max(Some(succeeded));
+                extras.early_report = extras.early_report.max(Some(report));
                 txn.put_request(id, &queued)?;
             }
             (RequestPhase::Running { .. } | RequestPhase::Accepted { .. }, _) => {
                 txn.revoke_attempt(id, &queued);
-                self.end_attempt(txn, id, queued, report, None)?;
+                self.end_attempt(txn, id, queued, report.into(), None)?;
             }
             // A late success saves the next attempt or the replay. A late failure changes nothing.
-            _ if succeeded && takes_late_report => {
+            _ if is_final => {
                 cov_mark::hit!(late_success_spares_an_attempt);
                 let function = queued.function;
                 self.leave_phase(txn, &mut queued)?;
@@ -123,6 +126,37 @@ impl Queue {
             _ => return Ok(Reply::Stale),
         }
         Ok(Reply::Done)
+    }
+
+    /// Fails the attempts that await a report from a pod instance that has ended.
+    pub(super) fn end_attempts_of_pod(
+        &mut self,
+        txn: &mut Txn<'_, impl Tables>,
+        function: &FunctionId,
+        pod: u64,
+        reason: &str,
+    ) -> Result<Reply> {
+        let Some(function) = self.number_of(function) else {
+            return Ok(Reply::Changed {
+                count: 0,
+                more: false,
+            });
+        };
+
+        for count in 0..ENDED_WITH_POD_MAX {
+            let first = index::first_under(txn.tables, StateTable::Accepted, &pair(function, pod))?;
+            let Some((id, queued)) = first else {
+                return Ok(Reply::Changed { count, more: false });
+            };
+
+            txn.revoke_attempt(id, &queued);
+            let end = AttemptEnd::PodEnded(reason.to_owned());
+            self.end_attempt(txn, id, queued, end, None)?;
+        }
+        Ok(Reply::Changed {
+            count: ENDED_WITH_POD_MAX,
+            more: true,
+        })
     }
 
     /// Ends a detached request for good.
@@ -172,6 +206,11 @@ impl Queue {
         let now_ms = self.meta.clock_ms;
         let function = queued.function;
         self.leave_phase(txn, &mut queued)?;
+        queued.accepted_by = match end {
+            AttemptEnd::AcceptedBy(pod) => Some(pod),
+            _ => None,
+        };
+
         let queue = self.function_mut(function)?;
         let action = record_end(queue, &mut queued, &end, now_ms);
         // The timeout starts again for a report, because the attempt may have waited for a slot.
@@ -274,24 +313,26 @@ fn record_end(
     action
 }
 
-/// Returns the end of an attempt for the `succeeded` field of a completion report.
-pub(super) fn reported_end(succeeded: bool) -> AttemptEnd {
-    if succeeded {
-        AttemptEnd::ReportedSuccess
-    } else {
-        AttemptEnd::ReportedFailure
+/// Returns whether a report ends its call even if no attempt awaits it.
+fn is_final_success(queued: &QueuedRequest, report: ReportedOutcome) -> bool {
+    let is_durable = queued.extras.is_some();
+    match report {
+        ReportedOutcome::Failure | ReportedOutcome::FailureOf(_) => false,
+        // Knowing the id of a durable call must not be enough to end it.
+        ReportedOutcome::AnonymousSuccess => !is_durable || queued.is_report_overdue(),
+        ReportedOutcome::Success => !is_durable || queued.attempts > 0,
     }
 }
 
 /// Removes the report that has arrived during an attempt, and returns it if it replaces `end`: any
-/// report replaces a 202, and the late success of an earlier attempt replaces a failure.
+/// report replaces a 202, and a final success replaces a failure.
 fn take_early_report(
     queued: &mut QueuedRequest,
     end: &AttemptEnd,
     got_accepted: bool,
 ) -> Option<AttemptEnd> {
-    let succeeded = queued.extras.as_mut()?.early_report.take()?;
+    let report = queued.extras.as_mut()?.early_report.take()?;
     let has_failed = !end.status().is_some_and(delivery::is_success);
-    let is_late_success = succeeded && has_failed && queued.is_report_overdue();
-    (got_accepted || is_late_success).then(|| reported_end(succeeded))
+    let replaces_failure = has_failed && is_final_success(queued, report);
+    (got_accepted || replaces_failure).then(|| report.into())
 }

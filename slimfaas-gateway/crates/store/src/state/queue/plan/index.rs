@@ -203,9 +203,15 @@ fn index_rows(queued: &QueuedRequest) -> Vec<(StateTable, Vec<u8>)> {
                 (StateTable::Finished, by_client),
             ]
         }
-        RequestPhase::Running { .. } | RequestPhase::Accepted { .. } | RequestPhase::Waiting => {
-            Vec::new()
+        RequestPhase::Accepted { .. } => {
+            let Some(pod) = queued.accepted_by else {
+                return Vec::new();
+            };
+            let mut key = pair(function, pod).to_vec();
+            key.extend(queued.order.to_be_bytes());
+            vec![(StateTable::Accepted, key)]
         }
+        RequestPhase::Running { .. } | RequestPhase::Waiting => Vec::new(),
     }
 }
 

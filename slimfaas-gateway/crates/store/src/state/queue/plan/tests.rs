@@ -12,7 +12,7 @@ use slimfaas_model::queue::wait::WaitReason;
 use super::*;
 use crate::state::queue::command::{Assignment, Enqueue, Limit};
 use crate::state::queue::flow::ReadyClass;
-use crate::state::queue::request::{LogPosition, PeerRun};
+use crate::state::queue::request::{LogPosition, PeerRun, ReportedOutcome};
 use crate::state::queue::retry::with_jitter;
 use crate::state::queue::share::Amount;
 use crate::state::tables::{Row, pair};
@@ -115,18 +115,28 @@ fn up(node: u64) -> Command {
     Command::PeerUp(process(node, 1))
 }
 
-fn report_success(number: u8) -> Command {
+fn report(number: u8, report: ReportedOutcome) -> Command {
     Command::CompletionReport {
         id: id(number),
-        succeeded: true,
+        report,
     }
 }
 
+fn report_success(number: u8) -> Command {
+    report(number, ReportedOutcome::Success)
+}
+
 fn report_failure(number: u8) -> Command {
-    Command::CompletionReport {
-        id: id(number),
-        succeeded: false,
-    }
+    report(number, ReportedOutcome::Failure)
+}
+
+fn any_report() -> impl Strategy<Value = ReportedOutcome> {
+    prop_oneof![
+        Just(ReportedOutcome::Failure),
+        (1..3_u32).prop_map(ReportedOutcome::FailureOf),
+        Just(ReportedOutcome::AnonymousSuccess),
+        Just(ReportedOutcome::Success),
+    ]
 }
 
 /// The reply to a bulk command that has left nothing to do.

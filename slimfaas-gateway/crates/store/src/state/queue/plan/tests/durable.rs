@@ -323,13 +323,65 @@ fn cancelled_attempt_keeps_its_slot_and_is_not_retried() {
 }
 
 #[test]
+fn a_replica_reports_a_success_before_or_after_a_failed_response() {
+    for commands in [
+        [report_success(1), complete(1, 1, 500)],
+        [complete(1, 1, 500), report_success(1)],
+    ] {
+        let mut machine = machine(1);
+        machine.apply(0, submit(1, kept()));
+        for command in commands {
+            machine.apply(0, command);
+        }
+
+        assert_eq!(machine.outcome(1), Some(CallOutcome::Succeeded));
+    }
+}
+
+#[test]
+fn a_report_does_not_end_a_call_that_has_never_started() {
+    let mut machine = machine(0);
+    machine.apply(0, submit(1, kept()));
+
+    assert_eq!(machine.reply(0, report_success(1)), Reply::Stale);
+}
+
+#[test]
+fn the_end_of_a_pod_fails_only_its_own_attempts_and_a_late_success_counts() {
+    let mut machine = machine(3);
+    for (number, pod) in [(1, 7), (2, 8), (3, 7)] {
+        machine.apply(0, submit(number, kept()));
+        let accepted = Command::Complete {
+            id: id(number),
+            attempt: 1,
+            end: AttemptEnd::AcceptedBy(pod),
+        };
+        machine.apply(0, accepted);
+    }
+    machine.apply(0, submit(4, kept()));
+    let ended = Command::PodEnded {
+        function: function("a"),
+        pod: 7,
+        reason: "evicted".to_owned(),
+    };
+
+    assert_eq!(machine.started(0, ended.clone()), [4]);
+    assert_eq!(machine.of("a").waiting, 2);
+    assert_eq!(machine.of("a").accepted, 1);
+    assert_eq!(machine.reply(0, ended), changed_all(0));
+
+    machine.apply(0, report(1, ReportedOutcome::AnonymousSuccess));
+    assert_eq!(machine.outcome(1), Some(CallOutcome::Succeeded));
+}
+
+#[test]
 fn report_by_id_counts_only_if_the_function_answers_202() {
     let mut machine = machine(2);
     for (number, status, expected) in [(1, 202, Some(CallOutcome::Succeeded)), (2, 500, None)] {
         machine.apply(0, submit(number, kept()));
-        machine.apply(0, report_success(number));
+        machine.apply(0, report(number, ReportedOutcome::AnonymousSuccess));
         machine.apply(0, complete(number, 1, status));
-        machine.apply(0, report_success(number));
+        machine.apply(0, report(number, ReportedOutcome::AnonymousSuccess));
 
         assert_eq!(machine.outcome(number), expected);
     }
@@ -352,7 +404,10 @@ fn a_late_success_ends_a_dead_letter_with_a_new_result_and_callback() {
         machine.apply(1000, Command::Due);
         assert_eq!(machine.of("a").dead, 1);
 
-        assert_eq!(machine.reply(1000, report_success(1)), reply);
+        assert_eq!(
+            machine.reply(1000, report(1, ReportedOutcome::AnonymousSuccess)),
+            reply
+        );
 
         assert_eq!(machine.outcome(1), Some(outcome));
         assert_eq!(machine.of("a").dead == 0, reply == Reply::Done);
@@ -373,7 +428,7 @@ fn a_late_success_outlasts_the_failure_of_the_next_attempt() {
     machine.apply(1000, Command::Due);
     assert_eq!(machine.started(2000, Command::Due), [1]);
 
-    machine.apply(2000, report_success(1));
+    machine.apply(2000, report(1, ReportedOutcome::AnonymousSuccess));
     machine.apply(2000, complete(1, 2, 500));
 
     assert_eq!(machine.outcome(1), Some(CallOutcome::Succeeded));
@@ -456,9 +511,7 @@ fn step() -> impl Strategy<Value = Command> {
         2 => Just(Command::Due),
         2 => (0..40_u8).prop_map(|number| Command::Cancel(id(number))),
         1 => (0..40_u8).prop_map(|number| Command::Delete(id(number))),
-        1 => (0..40_u8, any::<bool>()).prop_map(|(number, succeeded)| {
-            Command::CompletionReport { id: id(number), succeeded }
-        }),
+        1 => (0..40_u8, any_report()).prop_map(|(number, outcome)| report(number, outcome)),
         1 => Just(Command::ReplayAll { function: function("a"), max: 2 }),
         1 => Just(Command::Purge { function: function("a"), max: 2 }),
         1 => Just(Command::Expire { function: function("a"), max: 2 }),

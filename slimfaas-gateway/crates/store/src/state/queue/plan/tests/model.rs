@@ -118,8 +118,8 @@ fn any_end() -> impl Strategy<Value = AttemptEnd> {
 fn fixed_command() -> impl Strategy<Value = Command> {
     prop_oneof![
         8 => any_request().prop_map(Command::Enqueue),
-        2 => (any_id(), any::<bool>())
-            .prop_map(|(id, succeeded)| Command::CompletionReport { id, succeeded }),
+        2 => (any_id(), any_report())
+            .prop_map(|(id, report)| Command::CompletionReport { id, report }),
         3 => (1..4_u64, 1..3_u64)
             .prop_map(|(node, incarnation)| Command::PeerUp(PeerRun { node, incarnation })),
         3 => any_settings(),
@@ -316,7 +316,7 @@ impl Model {
         match command {
             Command::Enqueue(enqueue) => self.enqueue(enqueue),
             Command::Complete { id, attempt, end } => self.complete(*id, *attempt, end),
-            Command::CompletionReport { id, succeeded } => self.report(*id, *succeeded),
+            Command::CompletionReport { id, report } => self.report(*id, *report),
             Command::Due => self.due(),
             Command::Clock { now_ms, .. } => self.skip_time(*now_ms),
 
@@ -366,6 +366,7 @@ impl Model {
             | Command::DeleteMany(_)
             | Command::Forget { .. }
             | Command::ResultRead(_)
+            | Command::PodEnded { .. }
             | Command::Released(_)
             | Command::Tick { .. } => unreachable!("the model has no durable calls"),
         }
@@ -592,11 +593,18 @@ impl Model {
         }));
     }
 
-    fn report(&mut self, id: RequestId, succeeded: bool) -> Reply {
+    fn report(&mut self, id: RequestId, report: ReportedOutcome) -> Reply {
         let Some(at) = self.find(id) else {
             return Reply::Stale;
         };
 
+        let succeeded = match report {
+            ReportedOutcome::FailureOf(attempt) if attempt != self.items[at].attempts => {
+                return Reply::Stale;
+            }
+            ReportedOutcome::Failure | ReportedOutcome::FailureOf(_) => false,
+            ReportedOutcome::AnonymousSuccess | ReportedOutcome::Success => true,
+        };
         let end = if succeeded {
             AttemptEnd::ReportedSuccess
         } else {

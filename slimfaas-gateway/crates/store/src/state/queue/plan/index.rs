@@ -190,9 +190,10 @@ fn index_rows(queued: &QueuedRequest) -> Vec<(StateTable, Vec<u8>)> {
             key.extend(queued.ready_order.unwrap_or_default().to_be_bytes());
             vec![(StateTable::Ready, key)]
         }
-        // The fewest failures go first, so that probes try each call in turn.
+        // The fewest failures go first, so that probes try each call in turn. Among equals the
+        // youngest does, so that it need not wait for a backlog of bad calls.
         RequestPhase::Postponed => {
-            let rank = pair(queued.failures.into(), queued.order);
+            let rank = pair(queued.failures.into(), u64::MAX - queued.order);
             let key = [postponed_prefix(function), rank].concat();
             vec![(StateTable::Ready, key)]
         }

@@ -391,3 +391,22 @@ fn fifteen_bad_calls_in_a_stream_of_good_ones() {
     let arrivals = [batch(15, 100), stream(0..600_000, 1000)].concat();
     Workload::of(arrivals).check(bad_get(500, 0), model);
 }
+
+#[test]
+fn good_calls_meet_a_short_outage_after_bad_calls() {
+    let model = Figures {
+        good_calls_dead: 0,
+        success_secs: 9,
+        dead_letter_secs: 3608,
+        attempts: 182,
+    };
+    let arrivals = [batch(30, 100), stream(20_000..20_005, 1)].concat();
+    let responder = |now_ms: u64, is_good: bool| {
+        if is_good && now_ms >= 26_000 {
+            200
+        } else {
+            500
+        }
+    };
+    Workload::of(arrivals).check(responder, model);
+}

@@ -1,7 +1,8 @@
 //! The invariants, and what clients and functions know of each call.
 //!
 //! - `drains`: once its function works, a call waits only for its ordering key or, before its first
-//!   attempt, for its own client's unread results. After those are read, no call waits.
+//!   attempt, for its own client's unread results. If its callback goes to another namespace, its whole
+//!   namespace is that client. After the results are read, no call waits.
 //! - `final`: a call or a callback whose success has reached the store is never attempted again.
 //! - `settings`: each attempt has its function's present timeout.
 //! - `kept`: no call, callback, key or unread result disappears, unless the owner has allowed it.
@@ -12,6 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use slimfaas_model::id::RequestId;
+use slimfaas_model::net::client::ClientId;
 use slimfaas_store::state::queue::call::{CallOutcome, DropReason, ResponseContent};
 use slimfaas_store::state::queue::command::{Assignment, NewCall, QueueQuota, Reply};
 use slimfaas_store::state::queue::request::{QueuedRequest, RequestPhase};
@@ -33,9 +35,18 @@ pub(super) struct AcceptedCall {
     pub request: NewCall,
     pub result: ResultProgress,
     /// It has had an attempt since it was accepted or replayed.
-    has_started: bool,
+    pub has_started: bool,
     is_cancelled: bool,
     has_called_back: bool,
+}
+
+impl AcceptedCall {
+    /// Returns the client to which the receiver's queue charges the call's callback.
+    fn callback_client(&self) -> Option<ClientId> {
+        let NewCall { enqueue, options } = &self.request;
+        let callback = options.as_ref()?.callback.as_ref()?;
+        Some(enqueue.client.passed_on(&enqueue.function, &callback.queue))
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -220,8 +231,10 @@ impl PromiseOracle {
             .filter(|call| store.result(call.plan.number.id()).is_some())
             .map(|call| call.plan.producer)
             .collect();
-        for (id, _) in store.requests() {
+        let mut with_callbacks = BTreeSet::new();
+        for (id, queued) in store.requests() {
             if CallNumber::is_callback(id) {
+                with_callbacks.insert(queued.client);
                 with_unread_results.insert(self.calls[&CallNumber::of(id)].plan.producer);
             }
         }
@@ -236,7 +249,10 @@ impl PromiseOracle {
             if call.has_started || CallNumber::is_callback(id) {
                 return stalled(id, &queued, "its call has started");
             }
-            if !with_unread_results.contains(&call.plan.producer) {
+            let shares_callbacks = call
+                .callback_client()
+                .is_some_and(|client| with_callbacks.contains(&client));
+            if !with_unread_results.contains(&call.plan.producer) && !shares_callbacks {
                 return stalled(id, &queued, "its client has no unread result");
             }
             self.count("waits for a reader");

@@ -25,8 +25,9 @@ const INACTIVITY_MS: u64 = 10_000;
 /// Duration of an attempt that the function answers without working.
 const ANSWER_MS: u64 = 5;
 
-/// Time in which a queue must come to rest. A call and its callback may each be postponed for an
-/// hour. Results are kept for much longer, so that their expiry cannot hide a stall.
+/// Time from the last first attempt in which a queue must come to rest. A call and its callback may
+/// each be postponed for an hour. Results are kept for much longer, so that their expiry cannot hide
+/// a stall.
 const SETTLE_MS: u64 = 3 * HOUR_MS;
 
 /// Time without an event after which a queue is at rest, unless a call waits for a timer.
@@ -86,6 +87,7 @@ pub(super) struct QueueWorld {
     rng: SharedRng,
     bug: Option<QueueBug>,
     now_ms: u64,
+    last_first_attempt_ms: u64,
     /// Future events by their time and sequence number.
     agenda: BTreeMap<(u64, u64), QueueEvent>,
     events_scheduled: u64,
@@ -109,6 +111,7 @@ impl QueueWorld {
             rng,
             bug,
             now_ms: DAY_MS,
+            last_first_attempt_ms: 0,
             agenda: BTreeMap::new(),
             events_scheduled: 0,
             calls_planned: 0,
@@ -186,8 +189,12 @@ impl QueueWorld {
     }
 
     /// Runs until the queue is at rest, or should be.
+    ///
+    /// A client that reads in order waits an hour for each bad call. Its unread results hold back its
+    /// next calls meanwhile, so a first attempt may rightly come hours late.
     pub(super) fn settle(&mut self) -> Verdict {
-        for _ in 0..SETTLE_MS / REST_MS {
+        let began_ms = self.now_ms;
+        while self.now_ms < began_ms.max(self.last_first_attempt_ms) + SETTLE_MS {
             let was_idle = self.is_idle();
             let events_before = self.events_scheduled;
             self.run_for(REST_MS)?;
@@ -427,8 +434,12 @@ impl QueueWorld {
     }
 
     fn start_attempt(&mut self, assignment: Assignment) -> Verdict {
+        let call = &self.oracle.calls[&CallNumber::of(assignment.id)];
+        let plan = call.plan;
+        if !call.has_started {
+            self.last_first_attempt_ms = self.now_ms;
+        }
         self.oracle.assigned(&assignment)?;
-        let plan = self.oracle.calls[&CallNumber::of(assignment.id)].plan;
 
         // The receiver of a callback may be another server.
         let receiver = self

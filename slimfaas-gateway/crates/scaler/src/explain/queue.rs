@@ -55,7 +55,7 @@ fn cause_and_remedy(reason: WaitReason) -> &'static str {
         WaitReason::UnreadResults => {
             "because unread results fill a client's share; read them, replay their dead \
              callbacks in the receiver's queue, or set WhenFull to DropOldest. `slimfaas queue \
-             clients` names the client"
+             clients` names the client, which is this whole namespace for callbacks to another one"
         }
         WaitReason::Paused => "because the queue is paused; run `slimfaas queue resume`",
         WaitReason::NoReplica => "for a replica that takes calls",

@@ -253,6 +253,7 @@ fn an_http_1_0_client_gets_no_chunks() -> Result<()> {
     connection.send("GET /function/f/x HTTP/1.0\r\nConnection: keep-alive\r\n\r\n")?;
     let all = String::from_utf8(connection.rest()?)?;
     assert!(all.ends_with("\r\n\r\npart two"), "{all}");
+    assert!(!all.contains("keep-alive"), "{all}");
     Ok(())
 }
 

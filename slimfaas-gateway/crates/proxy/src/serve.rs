@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Version, header, request};
-use hyper::body::Incoming;
+use hyper::body::{Body as _, Incoming};
 use slimfaas_model::access::path::RequestPath;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::spec::UpstreamProtocol;
@@ -454,6 +454,12 @@ fn announce_close(connection: &Connection, response: &mut Response<Body>, versio
     let retry_would_fail = connection.activity.is_body_unread()
         && response.headers().contains_key(header::RETRY_AFTER);
     let closes = should_reconnect || retry_would_fail || connection.closes_after_response();
+
+    // HTTP/1.0 has no chunks, so a body of unknown length ends with the connection. hyper would
+    // announce keep-alive nevertheless, unless the response has that version too.
+    if version == Version::HTTP_10 && (closes || response.body().size_hint().exact().is_none()) {
+        *response.version_mut() = Version::HTTP_10;
+    }
     if closes && response.status() != StatusCode::SWITCHING_PROTOCOLS {
         response
             .headers_mut()

@@ -49,7 +49,7 @@ fn accepted_work_ends_with_its_pod_even_after_a_restart_of_the_gateway() -> Resu
     let mut gateway = app.gateway()?;
     Producer::connect(&gateway, 1)?.send_all("task", 3)?;
     wait_until("three accepted calls", LIMIT, || {
-        let queue = administer(gateway.address, "GET", "app")?;
+        let queue = administer(gateway.address, "GET", "app/queue")?;
         Ok(serde_json::from_slice::<Value>(&queue.body)?["Accepted"] == 3)
     })?;
     gateway.restart()?;
@@ -104,7 +104,9 @@ fn a_repeated_failure_report_spares_the_next_attempt() -> Result<()> {
     let target = format!("/async-function-callback/app/{id}/failure");
     for (attempt, expected) in [(attempt, 200), (attempt, 200), ("first", 400)] {
         let header = format!("SlimFaas-Attempt: {attempt}\r\n");
-        assert_eq!(producer.post(&target, &header, 0)?.status, expected);
+        let answer = producer.post(&target, &header, 0)?;
+        assert_eq!(answer.status, expected);
+        assert_eq!(answer.header("slimfaas-ignored-headers"), None);
         backend.wait_for_requests(2)?;
     }
 

@@ -1,8 +1,8 @@
 //! Queued requests: `intake` stores them, `worker` delivers them, and `removed` expires those of
 //! removed functions. `options` converts the options of durable calls, `response` keeps their
 //! responses, and `cron` stores scheduled ones. `dead_letter_log` logs new dead letters and
-//! `evictions` lost data, `releases` notices new releases and `ended_pods` lost work, and `stats`
-//! has the metrics. The state machine is [`slimfaas_store::state::queue`].
+//! `evictions` lost data, `releases` notices new releases and `ended_pods` the ends of pods, and
+//! `stats` has the metrics. The state machine is [`slimfaas_store::state::queue`].
 
 mod cron;
 mod dead_letter_log;

@@ -22,7 +22,7 @@ pub trait LimitedPod {
     fn permits(&self) -> &Permits;
 
     /// Returns whether the pod gets no new requests for now. It keeps its permits.
-    fn is_cordoned(&self) -> bool;
+    fn is_avoided(&self) -> bool;
 
     /// Returns whether requests wait for this particular pod.
     fn has_waiters(&self) -> bool;
@@ -144,7 +144,7 @@ impl<'a, P: LimitedPod> FunctionLimits<'a, P> {
                 (ExhaustedLimit::Pod, None) => false,
                 (ExhaustedLimit::Pod, Some(pod)) => match wanted.pod {
                     Some(name) => pod.name() == name,
-                    None => !pod.is_cordoned(),
+                    None => !pod.is_avoided(),
                 },
             })
     }

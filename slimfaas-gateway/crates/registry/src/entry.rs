@@ -16,6 +16,7 @@ use slimfaas_platform::clock::{self, Tick};
 
 use crate::cordon::{BusyPods, Cordon, PodCalls, Retirement};
 use crate::decision::RequestHold;
+use crate::health::limit_ejections;
 use crate::hosts::HostCandidate;
 use crate::live::Live;
 use crate::pod::Pod;
@@ -109,6 +110,7 @@ impl Entry {
         self.record_replicas(&ready_endpoints);
         self.replace_endpoints(&ready_endpoints, retired);
         let uncordoned = self.apply_cordon(&ready_endpoints, retired);
+        limit_ejections(uncordoned.iter().map(|endpoint| &endpoint.health));
 
         let mut function = self.build_function(ready_endpoints, uncordoned);
         if function.is_awake() {

@@ -5,7 +5,7 @@
 //! Bad requests look like a bad replica, so [`limit_ejections`] adds a bound like Envoy's panic
 //! threshold. Each gateway decides by its own calls.
 
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
 use slimfaas_platform::clock::{self, Tick};
@@ -13,7 +13,8 @@ use slimfaas_platform::clock::{self, Tick};
 /// Consecutive failures that eject an endpoint, as with Envoy's `consecutive_5xx`.
 pub const EJECTING_FAILURES: u32 = 5;
 
-/// Time from an ejection to its first probe. It doubles with each probe, up to the maximum.
+/// Time from an ejection to its first probe. It doubles while other endpoints succeed, up to the
+/// maximum.
 const PENALTY_MIN: Duration = Duration::from_secs(1);
 const PENALTY_MAX: Duration = Duration::from_secs(30);
 
@@ -24,8 +25,10 @@ const PENALTY_MAX: Duration = Duration::from_secs(30);
 #[derive(Debug, Default)]
 pub struct EndpointHealth {
     failures: AtomicU32,
-    /// Probes since the ejection.
-    probes: AtomicU32,
+    /// Number of times that the penalty has doubled since the ejection.
+    doublings: AtomicU32,
+    /// Another endpoint has succeeded during the present penalty.
+    is_outlier: AtomicBool,
     /// The tick from which an ejected endpoint may get its next probe.
     next_probe: AtomicU64,
 }
@@ -54,8 +57,10 @@ impl EndpointHealth {
     /// Records the start of a call. A probe begins the next penalty at once, since it may hang.
     pub fn record_call(&self) {
         if self.is_ejected() && self.penalty().is_none() {
-            let probes = self.probes.load(Ordering::Relaxed);
-            self.begin_penalty(probes.saturating_add(1));
+            // While the other endpoints are only busy, the calls may be at fault.
+            let is_outlier = self.is_outlier.load(Ordering::Relaxed);
+            let doublings = self.doublings.load(Ordering::Relaxed);
+            self.begin_penalty(doublings.saturating_add(is_outlier.into()));
         }
     }
 
@@ -69,18 +74,27 @@ impl EndpointHealth {
         ejects
     }
 
-    /// Forgets all failures, which ends an ejection.
-    pub fn reset(&self) {
+    /// Records a successful call, which ends this endpoint's ejection and confirms those in `pool`.
+    pub fn record_success<'a>(&self, pool: impl Iterator<Item = &'a Self>) {
+        self.reset();
+
+        for ejected in pool.filter(|other| other.is_ejected()) {
+            ejected.is_outlier.store(true, Ordering::Relaxed);
+        }
+    }
+
+    fn reset(&self) {
         // Most calls succeed, and a write would move the cache line between the cores.
         if self.failures() > 0 {
             self.failures.store(0, Ordering::Relaxed);
         }
     }
 
-    fn begin_penalty(&self, probes: u32) {
-        let penalty = PENALTY_MIN.saturating_mul(2_u32.saturating_pow(probes));
+    fn begin_penalty(&self, doublings: u32) {
+        let penalty = PENALTY_MIN.saturating_mul(2_u32.saturating_pow(doublings));
         let next_probe = Tick::of(clock::now()) + penalty.min(PENALTY_MAX);
-        self.probes.store(probes, Ordering::Relaxed);
+        self.doublings.store(doublings, Ordering::Relaxed);
+        self.is_outlier.store(false, Ordering::Relaxed);
         self.next_probe.store(next_probe.0, Ordering::Relaxed);
     }
 }
@@ -102,10 +116,33 @@ pub fn limit_ejections<'a>(pool: impl Iterator<Item = &'a EndpointHealth> + Clon
         }
     }
 
-    let has_working_rest = remaining > 0 && !is_rest_failing;
-    if ejected > remaining && !has_working_rest {
+    let fails_everywhere = remaining == 0 || is_rest_failing;
+    if ejected > remaining && fails_everywhere {
         for health in pool {
             health.reset();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_penalty_grows_only_while_another_endpoint_succeeds() {
+        let failing = EndpointHealth::default();
+        let other = EndpointHealth::default();
+        while !failing.record_failure() {}
+
+        for (other_successes, expected_secs) in [(0, 1), (0, 1), (1, 2), (9, 4), (0, 4), (1, 8)] {
+            for _ in 0..other_successes {
+                other.record_success([&failing, &other].into_iter());
+            }
+            tokio::time::sleep(failing.penalty().unwrap()).await;
+            failing.record_call();
+            failing.record_failure();
+
+            assert_eq!(failing.penalty(), Some(Duration::from_secs(expected_secs)));
         }
     }
 }

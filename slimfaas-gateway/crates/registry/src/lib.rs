@@ -12,7 +12,7 @@
 //! - [`live`]: the state that outlives views, with the owner of each part;
 //! - [`usage`] and [`decision`]: the input and the output of the scaler;
 //! - [`cordon`]: the pods that get no new requests before a scale-down;
-//! - [`health`]: the pods that get fewer requests because theirs fail;
+//! - [`health`]: the pods that are ejected because their calls fail;
 //! - [`calls`], [`stats`], [`start`] and [`deliveries`]: the counters of the data path;
 //! - [`examples`]: the calls that `slimfaas why` names;
 //! - [`wake_timer`]: the duration of each step of a wake;

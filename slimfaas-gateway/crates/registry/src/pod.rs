@@ -32,24 +32,43 @@ impl Pod {
         self.state == PodState::Ready
     }
 
-    /// Describes how this instance has ended, given the `current` pods of its function. Returns
-    /// `None` while it may still work, as it does when it is unready or terminating.
-    pub fn end(&self, current: &[Self]) -> Option<String> {
-        let name = &self.name;
-        let mut namesakes = current.iter().filter(|pod| pod.name == *name);
-        if namesakes
+    /// Returns how this instance has ended, given the `current` pods of its function. It is `None`
+    /// while the instance may still work, as it does when it is unready or terminating.
+    pub fn find_end(&self, current: &[Self]) -> Option<PodEnd> {
+        let mut with_same_name = current.iter().filter(|pod| pod.name == self.name);
+        if with_same_name
             .clone()
             .any(|pod| pod.instance.id == self.instance.id)
         {
             return None;
         }
 
-        let restarted = namesakes.find(|pod| pod.state != PodState::Terminating);
-        match restarted.and_then(|pod| pod.instance.last_exit.as_ref()) {
-            Some(exit) => Some(format!("pod {name} ended: {exit}")),
-            None => Some(format!("pod {name} was deleted or evicted")),
+        let pod = Arc::clone(&self.name);
+        let restarted = with_same_name.find(|pod| pod.state != PodState::Terminating);
+        match restarted.and_then(|pod| pod.instance.last_exit.clone()) {
+            Some(exit) => Some(PodEnd::Exited { pod, exit }),
+            None => Some(PodEnd::Removed { pod }),
         }
     }
+}
+
+/// The end of a [`PodInstance`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum PodEnd {
+    /// The serving container has exited, and the pod stays.
+    #[error("pod {pod} ended: {exit}")]
+    Exited {
+        /// Name of the pod.
+        pod: Arc<str>,
+        /// The [`PodInstance::last_exit`] of the next instance.
+        exit: Arc<str>,
+    },
+    /// The pod no longer exists, or has failed for good.
+    #[error("pod {pod} was deleted or evicted")]
+    Removed {
+        /// Name of the pod.
+        pod: Arc<str>,
+    },
 }
 
 /// One run of a pod's serving container. The pod's name outlasts a restart, and in a StatefulSet

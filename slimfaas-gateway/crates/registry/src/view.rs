@@ -31,7 +31,7 @@ use crate::deliveries::DeliveryLimiter;
 use crate::health::EndpointHealth;
 use crate::listing::Listing;
 use crate::live::Live;
-use crate::pod::{Pod, PodState};
+use crate::pod::{Pod, PodEnd, PodState};
 use crate::reachability::{Reachability, UrlFailure};
 use crate::usage::Usage;
 
@@ -210,6 +210,12 @@ impl View {
             .iter()
             .find(|(key, function)| (*key == hash || *key == !hash) && function.id == *id)?;
         Some(function)
+    }
+
+    /// Returns how a pod of an earlier view has ended. That is unknown if its function has left the
+    /// view, since the pods may go on.
+    pub fn pod_end(&self, id: &FunctionId, pod: &Pod) -> Option<PodEnd> {
+        pod.find_end(&self.function(id)?.pods)
     }
 
     /// Looks up a function by id, unless it is a member without routes.
@@ -780,7 +786,7 @@ impl LimitedPod for Endpoint {
         &self.permits
     }
 
-    fn is_cordoned(&self) -> bool {
+    fn is_avoided(&self) -> bool {
         self.is_retired() || self.health.penalty().is_some()
     }
 

@@ -55,6 +55,7 @@ const IGNORED: HeaderName = HeaderName::from_static("slimfaas-ignored-fields");
 
 /// The options of a new run or schedule.
 const OPTIONS: AppliedOptions = AppliedOptions {
+    attempt: false,
     key: true,
     delay: false,
     ordering: false,

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use slimfaas_model::function::FunctionId;
+use slimfaas_registry::pod::Pod;
 use slimfaas_registry::view::Function;
-use slimfaas_store::state::queue::command::Command;
 
 /// The last known state of the functions that have a queue.
 #[derive(Default)]
@@ -17,9 +17,8 @@ pub(super) struct PodEndTracker {
 }
 
 impl PodEndTracker {
-    /// Records the pods of a function. Returns a command for each instance that has ended since the
-    /// last call.
-    pub(super) fn observe(&mut self, function: &Arc<Function>) -> Vec<Command> {
+    /// Records the pods of a function. Returns the instances that have ended since the last call.
+    pub(super) fn observe(&mut self, function: &Arc<Function>) -> Vec<Pod> {
         let Some(former) = self.known.insert(function.id.clone(), Arc::clone(function)) else {
             return Vec::new();
         };
@@ -28,17 +27,10 @@ impl PodEndTracker {
             return Vec::new();
         }
 
-        let mut commands = Vec::new();
-        for pod in &former.pods {
-            if let Some(reason) = pod.end(&function.pods) {
-                commands.push(Command::PodEnded {
-                    function: function.id.clone(),
-                    pod: pod.instance.id,
-                    reason,
-                });
-            }
-        }
-        commands
+        let pods = former.pods.iter();
+        pods.filter(|pod| pod.find_end(&function.pods).is_some())
+            .cloned()
+            .collect()
     }
 
     pub(super) fn forget(&mut self, id: &FunctionId) {

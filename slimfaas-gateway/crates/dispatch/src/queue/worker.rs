@@ -20,7 +20,7 @@ use slimfaas_proxy::headers::{self, ATTEMPT, ELEMENT_ID, PROVENANCE, TRY_NUMBER}
 use slimfaas_proxy::queued::{Content, Delivered, Delivery, DeliveryDenied, ResponsePart};
 use slimfaas_proxy::slot::{CallAttempt, Slot};
 use slimfaas_registry::Registry;
-use slimfaas_registry::pod::POD_END_GRACE;
+use slimfaas_registry::pod::{POD_END_GRACE, Pod};
 use slimfaas_registry::usage::QueueCounts;
 use slimfaas_registry::view::Function;
 use slimfaas_registry::wake::Wake;
@@ -76,6 +76,10 @@ const KEEP_AWAKE_EVERY: Duration = Duration::from_secs(1);
 /// Parts of a response that may wait for the recorder. A slow disk then slows down the response,
 /// instead of filling the memory.
 const RESPONSE_PARTS_MAX: usize = 1;
+
+/// Delay after which the end of a pod is proposed once more. During an election, the first proposal
+/// may overtake that of the pod's last 202.
+const POD_END_REPEAT: Duration = Duration::from_secs(15);
 
 const LAST_TRY: HeaderName = HeaderName::from_static("slimfaas-last-try");
 
@@ -579,16 +583,15 @@ impl QueueWorker {
         // The pods of a removed function may go on. They are compared if it returns.
         let Some(function) = function else { return };
 
-        let commands = self.ended_pods.observe(function);
+        let ended_pods = self.ended_pods.observe(function);
         if queue.running + queue.accepted == 0 {
             return;
         }
-        for command in commands {
+        for pod in ended_pods {
             let store = self.store.clone();
-            self.proposals.spawn(async move {
-                tokio::time::sleep(POD_END_GRACE).await;
-                propose(&store, command).await;
-            });
+            let registry = Arc::clone(&self.registry);
+            self.proposals
+                .spawn(propose_pod_end(store, registry, id.clone(), pod));
         }
     }
 
@@ -703,6 +706,29 @@ impl QueueWorker {
             self.wake.wake(function, Tick::of(clock::now()));
         } else if pending > 0 {
             self.wake.called(function, Tick::of(clock::now()));
+        }
+    }
+}
+
+/// Proposes to fail the attempts that await a report from a pod that has left the view.
+async fn propose_pod_end(store: Store, registry: Arc<Registry>, function: FunctionId, pod: Pod) {
+    for delay in [POD_END_GRACE, POD_END_REPEAT] {
+        tokio::time::sleep(delay).await;
+
+        // An orphaned pod returns when its workload adopts it.
+        let Some(end) = registry.view().pod_end(&function, &pod) else {
+            return;
+        };
+        if store
+            .queue(&function)
+            .is_some_and(|queue| queue.accepted > 0)
+        {
+            let command = Command::PodEnded {
+                function: function.clone(),
+                pod: pod.instance.id,
+                reason: end.to_string(),
+            };
+            propose(&store, command).await;
         }
     }
 }

@@ -2,7 +2,7 @@
 //! replica.
 
 use http::StatusCode;
-use slimfaas_registry::health::EJECTING_FAILURES;
+use slimfaas_registry::health::{EJECTING_FAILURES, limit_ejections};
 use slimfaas_registry::view::Function;
 
 use super::web::affinity::Placement;
@@ -65,14 +65,16 @@ pub(crate) fn record(
         return;
     }
 
+    let pool = function.endpoints.iter().map(|endpoint| &endpoint.health);
     match outcome {
-        ReplicaOutcome::Served => endpoint.health.reset(),
+        ReplicaOutcome::Served => endpoint.health.record_success(pool),
         ReplicaOutcome::Unknown => {}
         // A caller must not eject a replica of its choice.
         ReplicaOutcome::Failed if placement.is_bound() => {}
         ReplicaOutcome::Failed | ReplicaOutcome::Refused => {
             let is_ejected = endpoint.health.record_failure();
-            if is_ejected && function.endpoints.len() > 1 {
+            limit_ejections(pool);
+            if is_ejected && endpoint.health.penalty().is_some() {
                 report_ejection(gateway, function, &endpoint.pod);
             }
         }

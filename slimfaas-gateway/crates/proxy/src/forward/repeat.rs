@@ -67,7 +67,7 @@ pub(super) fn pause_after<'a>(
     }))
 }
 
-/// Returns whether another member of the function's group has woken since the function last stopped.
+/// Returns whether another member of the function's group has woken at about the same time.
 /// Otherwise the wake cannot be the cause of the error, and the caller gets it at once.
 fn has_woken_with_backend(view: &View, function: &Function) -> bool {
     let Some(own_wake) = function.live.wake_timer.current_or_last() else {
@@ -78,5 +78,6 @@ fn has_woken_with_backend(view: &View, function: &Function) -> bool {
         .iter()
         .filter(|other| other.id != function.id && other.shares_group_with(function))
         .filter_map(|member| member.live.wake_timer.current_or_last())
-        .any(|wake| wake.requested_at >= own_wake.stopped_at)
+        .map(|wake| wake.requested_at + wake.steps.values().sum())
+        .any(|ready_at| ready_at + REPEAT_TIME >= own_wake.requested_at)
 }

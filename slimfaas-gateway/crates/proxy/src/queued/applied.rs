@@ -26,6 +26,8 @@ pub struct AppliedOptions {
     pub ordering: bool,
     /// `X-Callback-Url`.
     pub callback: bool,
+    /// `SlimFaas-Attempt`.
+    pub attempt: bool,
 }
 
 impl AppliedOptions {
@@ -35,6 +37,7 @@ impl AppliedOptions {
         delay: true,
         ordering: true,
         callback: false,
+        attempt: false,
     };
 
     /// Returns the options of a queued call.
@@ -54,6 +57,7 @@ impl AppliedOptions {
             b"slimfaas-delay" | b"slimfaas-not-before" => !self.delay,
             b"slimfaas-ordering-key" => !self.ordering,
             b"x-callback-url" => !self.callback,
+            b"slimfaas-attempt" => !self.attempt,
             // These hold on every route.
             b"slimfaas-discard-result"
             | b"slimfaas-callback"

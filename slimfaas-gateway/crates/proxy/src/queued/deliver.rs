@@ -15,7 +15,7 @@ use slimfaas_model::queue::delivery::CompleteResponse;
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_platform::drain;
 use slimfaas_registry::Registry;
-use slimfaas_registry::pod::{POD_END_GRACE, Pod};
+use slimfaas_registry::pod::{POD_END_GRACE, Pod, PodEnd};
 use slimfaas_registry::view::Function;
 use slimfaas_telemetry::tracer::AttemptResult;
 use tokio::sync::{mpsc, oneshot};
@@ -62,7 +62,7 @@ pub struct Delivery {
     /// The value of the stored request's [`PROVENANCE`](crate::headers::PROVENANCE); empty if it has
     /// none.
     pub provenance: Bytes,
-    /// Whether an earlier attempt has failed.
+    /// Whether this is the call's first attempt.
     pub attempt: CallAttempt,
     /// A failure makes the call a dead letter.
     pub is_last_try: bool,
@@ -399,12 +399,6 @@ impl QueuedAttempt<'_> {
             function.pods.iter().find(|pod| pod.name == endpoint.pod)
         };
 
-        // A pod whose node has disappeared does not close its connections.
-        let abandoned = async {
-            let end = pod_end(registry, &function, pod).await;
-            tokio::time::sleep(POD_END_GRACE).await;
-            end
-        };
         let sink = self.sink.as_ref();
         let sending = exchange::send(
             &core.pool,
@@ -417,7 +411,7 @@ impl QueuedAttempt<'_> {
         let sent = tokio::select! {
             biased; // a response counts even if its pod has ended
             sent = sending => sent,
-            end = abandoned => return Delivered::Failed(end),
+            Some(end) = pod_removal(registry, &function, pod) => return Delivered::Failed(end.to_string()),
         };
 
         let outcome = match &sent {
@@ -442,9 +436,11 @@ impl QueuedAttempt<'_> {
             Err(ForwardFailure::Final(rejection @ Rejection::ResponseFailed))
                 if self.is_last_try =>
             {
-                let end =
-                    tokio::time::timeout(POD_END_GRACE, pod_end(registry, &function, pod)).await;
-                Delivered::Failed(end.unwrap_or_else(|_elapsed| rejection.name().to_owned()))
+                let ending = pod_end(registry, &function, pod);
+                match tokio::time::timeout(POD_END_GRACE, ending).await {
+                    Ok(Some(end)) => Delivered::Failed(end.to_string()),
+                    Ok(None) | Err(_) => Delivered::Failed(rejection.name().to_owned()),
+                }
             }
             Err(ForwardFailure::Unsent(_)) => Delivered::Unsent,
             Err(ForwardFailure::Final(Rejection::ResponseTimeout { .. })) => Delivered::TimedOut,
@@ -457,20 +453,34 @@ impl QueuedAttempt<'_> {
     }
 }
 
-/// Waits until a pod instance has ended, and describes its end. It never resolves for an unknown pod,
-/// or for a function that has left the view, whose pods may go on.
-async fn pod_end(registry: &Registry, function: &Function, pod: Option<&Pod>) -> String {
+/// Waits until a pod instance has ended. Returns `None` at once for an unknown pod.
+async fn pod_end(registry: &Registry, function: &Function, pod: Option<&Pod>) -> Option<PodEnd> {
     loop {
         // Subscribe before reading the view, so that no change is missed.
         let mut changed = std::pin::pin!(function.live.changed());
         changed.as_mut().enable();
 
-        if let Some(pod) = pod
-            && let Some(current) = registry.view().function(&function.id)
-            && let Some(end) = pod.end(&current.pods)
-        {
-            return end;
+        if let Some(end) = registry.view().pod_end(&function.id, pod?) {
+            return Some(end);
         }
         changed.await;
+    }
+}
+
+/// Like [`pod_end`], but waits until the pod itself has been gone for a while. If its node has
+/// disappeared, its connections stay open. One that outlasts a mere exit leads to the next instance.
+async fn pod_removal(
+    registry: &Registry,
+    function: &Function,
+    pod: Option<&Pod>,
+) -> Option<PodEnd> {
+    loop {
+        pod_end(registry, function, pod).await?;
+        tokio::time::sleep(POD_END_GRACE).await;
+
+        let end = registry.view().pod_end(&function.id, pod?);
+        if matches!(end, Some(PodEnd::Removed { .. })) {
+            return end;
+        }
     }
 }

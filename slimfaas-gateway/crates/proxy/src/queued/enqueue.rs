@@ -674,5 +674,11 @@ pub(crate) async fn complete(
     intake
         .called_back(function, report.id, status, reporter)
         .await?;
-    Ok(Response::new(Body::empty()))
+
+    let mut response = Response::new(Body::empty());
+    response.extensions_mut().insert(AppliedOptions {
+        attempt: true,
+        ..AppliedOptions::default()
+    });
+    Ok(response)
 }

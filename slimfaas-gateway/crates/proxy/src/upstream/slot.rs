@@ -7,7 +7,6 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_permits::ExhaustedLimit;
 use slimfaas_registry::Registry;
 use slimfaas_registry::calls::RequestGauge;
-use slimfaas_registry::health::limit_ejections;
 use slimfaas_registry::live::Live;
 use slimfaas_registry::view::{Endpoint, Function};
 
@@ -81,7 +80,7 @@ impl SlotUse {
 pub enum CallAttempt {
     /// The request has not been offered to an endpoint yet.
     First,
-    /// An earlier attempt has failed.
+    /// An earlier attempt has failed, or has found no endpoint.
     Retry {
         /// The id of that attempt's endpoint. A queued call does not remember it.
         after: Option<u64>,
@@ -463,7 +462,6 @@ fn least_loaded(
     attempt: CallAttempt,
 ) -> Option<&Arc<Endpoint>> {
     let endpoints = &function.endpoints;
-    limit_ejections(endpoints.iter().map(|endpoint| &endpoint.health));
     if let [only] = &**endpoints {
         return Some(only);
     }

@@ -300,6 +300,7 @@ impl StoreInventory {
             | StateTable::JobCallbacks
             | StateTable::Ready
             | StateTable::Held
+            | StateTable::Postponed
             | StateTable::Accepted
             | StateTable::Timers
             | StateTable::Dead

@@ -67,6 +67,8 @@ pub enum StateTable {
     JobCallbacks = 23,
     /// Function's number, pod instance, sequence number → request that awaits that pod's report.
     Accepted = 24,
+    /// Function's number, inverted sequence number → postponed retry, the youngest first.
+    Postponed = 25,
 }
 
 impl StateTable {

@@ -1,6 +1,6 @@
 //! The part of a function's queue that is in memory: slots and counters, but no requests.
 
-use slimfaas_model::codec::record;
+use slimfaas_model::codec::{record, tagged};
 use slimfaas_model::function::{FunctionId, StoredPart};
 use slimfaas_model::queue::retry_budget::RetryBudget;
 use slimfaas_model::queue::wait::WaitReason;
@@ -58,6 +58,21 @@ record! {
         pub budget: RetryBudget,
         /// Time from which the rate limit counts its interval, in microseconds of log time.
         pub last_start_us: u64,
+        /// The order by which the next postponed retry is chosen.
+        pub release_order: ReleaseOrder,
+    }
+}
+
+tagged! {
+    /// The orders in which postponed retries are released. They alternate, so that neither old nor
+    /// new bad calls can take all probes.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    pub enum ReleaseOrder {
+        /// The call that was queued last.
+        #[default]
+        Youngest = 0,
+        /// The oldest call with the fewest failures, which tries each call in turn.
+        FewestFailures = 1,
     }
 }
 

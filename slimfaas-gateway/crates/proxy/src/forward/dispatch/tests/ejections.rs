@@ -90,7 +90,7 @@ async fn load(pods: &[&str], attempts: u32, script: impl Fn(&str, u32) -> Behavi
         }
         None
     };
-    Served(join_all((0..240 * CALLS_PER_SECOND).map(|number| call(number))).await)
+    Served(join_all((0..240 * CALLS_PER_SECOND).map(&call)).await)
 }
 
 /// Returns a script in which the `broken` pods recover after three minutes.
@@ -148,7 +148,7 @@ async fn all_replicas_serve_at_once_after_a_common_outage() {
 
 #[tokio::test(start_paused = true)]
 async fn bad_requests_do_not_move_the_good_ones_to_one_replica() {
-    for (bad, period) in [(2, 3), (5, 6), (9, 10), (14, 20), (29, 30)] {
+    for (bad, period) in [(2, 3), (5, 6), (9, 10), (14, 20), (30, 31)] {
         let script = |_: &str, call| {
             if call % period < bad {
                 Behaviour::Fails

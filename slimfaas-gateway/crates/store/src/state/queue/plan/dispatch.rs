@@ -10,6 +10,7 @@ use slimfaas_model::id::RequestId;
 use super::{Queue, Txn, index};
 use crate::state::queue::call::Expiry;
 use crate::state::queue::flow::{Flow, FlowId, ReadyClass, TurnKey};
+use crate::state::queue::function::ReleaseOrder;
 use crate::state::queue::request::{AttemptKind, QueuedRequest, RequestPhase};
 use crate::state::tables::{Result, StateTable, TableError, TableReader, Tables, decode, pair};
 
@@ -146,8 +147,17 @@ impl Queue {
                 return dispatch_at(txn.tables, function, queue.budget.next_probe_ms());
             }
 
-            let prefix = index::postponed_prefix(function);
-            let first = index::first_under(txn.tables, StateTable::Ready, &prefix)?;
+            let first = match queue.release_order {
+                ReleaseOrder::Youngest => {
+                    queue.release_order = ReleaseOrder::FewestFailures;
+                    index::first_under(txn.tables, StateTable::Postponed, &function.to_be_bytes())?
+                }
+                ReleaseOrder::FewestFailures => {
+                    queue.release_order = ReleaseOrder::Youngest;
+                    let prefix = index::postponed_prefix(function);
+                    index::first_under(txn.tables, StateTable::Ready, &prefix)?
+                }
+            };
             let (id, mut queued) = first.ok_or_else(|| missing_request(function))?;
             self.leave_phase(txn, &mut queued)?;
             queued.attempt_kind = AttemptKind::Released;

@@ -190,12 +190,15 @@ fn index_rows(queued: &QueuedRequest) -> Vec<(StateTable, Vec<u8>)> {
             key.extend(queued.ready_order.unwrap_or_default().to_be_bytes());
             vec![(StateTable::Ready, key)]
         }
-        // The fewest failures go first, so that probes try each call in turn. Among equals the
-        // youngest does, so that it need not wait for a backlog of bad calls.
+        // There is one row for each `ReleaseOrder`.
         RequestPhase::Postponed => {
-            let rank = pair(queued.failures.into(), u64::MAX - queued.order);
-            let key = [postponed_prefix(function), rank].concat();
-            vec![(StateTable::Ready, key)]
+            let rank = pair(queued.failures.into(), queued.order);
+            let by_failures = [postponed_prefix(function), rank].concat();
+            let by_age = pair(function, u64::MAX - queued.order).into();
+            vec![
+                (StateTable::Ready, by_failures),
+                (StateTable::Postponed, by_age),
+            ]
         }
         RequestPhase::Dead { order, .. } => {
             let by_client = finished_key(function, FinishedKind::DeadLetter, queued.client, order);

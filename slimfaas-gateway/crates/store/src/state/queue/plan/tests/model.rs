@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 
 use super::{
-    AttemptEnd, Command, FunctionId, LogPosition, PeerRun, PhaseCounts, Policy, Reply, RequestId,
-    StateEffect, function, id,
+    AttemptEnd, Command, FunctionId, LogPosition, PeerRun, PhaseCounts, Policy, Reply,
+    ReportedOutcome, RequestId, StateEffect, any_report, function, id,
 };
 use slimfaas_model::net::client::ClientId;
 

@@ -392,21 +392,38 @@ fn fifteen_bad_calls_in_a_stream_of_good_ones() {
     Workload::of(arrivals).check(bad_get(500, 0), model);
 }
 
+/// Bad calls always fail, and good ones until this second.
+fn good_from(second: u64) -> impl Responder {
+    move |now_ms: u64, is_good: bool| {
+        let works = is_good && now_ms >= second * SECOND_MS;
+        if works { 200 } else { 500 }
+    }
+}
+
 #[test]
-fn good_calls_meet_a_short_outage_after_bad_calls() {
-    let model = Figures {
-        good_calls_dead: 0,
-        success_secs: 9,
-        dead_letter_secs: 3608,
-        attempts: 182,
-    };
-    let arrivals = [batch(30, 100), stream(20_000..20_005, 1)].concat();
-    let responder = |now_ms: u64, is_good: bool| {
-        if is_good && now_ms >= 26_000 {
-            200
-        } else {
-            500
-        }
-    };
-    Workload::of(arrivals).check(responder, model);
+fn good_calls_meet_an_outage_after_bad_calls() {
+    for (good_calls, outage_secs, success_secs, attempts) in [(5, 6, 16, 183), (1, 20, 36, 169)] {
+        let model = Figures {
+            good_calls_dead: 0,
+            success_secs,
+            dead_letter_secs: 3608,
+            attempts,
+        };
+        let arrivals = [batch(30, 100), stream(20_000..20_000 + good_calls, 1)].concat();
+        Workload::of(arrivals).check(good_from(20 + outage_secs), model);
+    }
+}
+
+#[test]
+fn bad_calls_keep_arriving_behind_the_backlog_of_an_outage() {
+    let mut bad_calls = stream(20_000..3_000_000, 20_000);
+    for call in &mut bad_calls {
+        call.is_good = false;
+    }
+    let workload = Workload::of([batch(100, 0), bad_calls].concat());
+
+    let figures = workload.measure(1, good_from(60));
+
+    // One of two probes, which are up to a quarter of the outage apart, takes a good call.
+    assert!(figures.success_secs <= 120, "{figures:?}");
 }

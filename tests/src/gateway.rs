@@ -1,6 +1,6 @@
 //! Starts a gateway for one test, and reads its log, metrics and resource usage.
 
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::process::{Command, ExitStatus};
 use std::time::Duration;
@@ -38,6 +38,7 @@ pub struct Gateway {
 /// Builder of a gateway whose functions run at fixed addresses.
 #[derive(Default)]
 pub struct Fixed<'a> {
+    host: Option<Ipv4Addr>,
     functions: Vec<Value>,
     environment: Vec<(&'a str, String)>,
     /// Shell commands that prepare the process, each followed by `&&`.
@@ -89,6 +90,12 @@ impl<'a> Fixed<'a> {
         self
     }
 
+    /// Listens on another loopback address, so that gateways can share a peer port as pods do.
+    pub fn host(mut self, host: Ipv4Addr) -> Self {
+        self.host = Some(host);
+        self
+    }
+
     pub fn start(self) -> Result<Gateway> {
         self.start_on(&[])
     }
@@ -103,7 +110,8 @@ impl<'a> Fixed<'a> {
 
     /// Starts the gateway with additional listening ports.
     pub fn start_on(self, others: &[SocketAddr]) -> Result<Gateway> {
-        let address = loopback(reserve_ports(1)?);
+        let host = self.host.unwrap_or(Ipv4Addr::LOCALHOST);
+        let address = SocketAddr::from((host, reserve_ports(1)?));
         let addresses = std::iter::once(&address).chain(others);
         let ports: Vec<String> = addresses
             .map(|address| address.port().to_string())
@@ -115,7 +123,7 @@ impl<'a> Fixed<'a> {
             .arg("gateway")
             .env("MOCK_KUBERNETES_FUNCTIONS", functions.to_string())
             .env("SLIMFAAS_PORTS", ports.join(","))
-            .env("SlimFaas__Listen__Address", "127.0.0.1")
+            .env("SlimFaas__Listen__Address", host.to_string())
             // Tests that need a store name its directory.
             .env("SlimFaas__Store__Directory", "none")
             .envs(self.environment);

@@ -1,4 +1,5 @@
-//! Queued requests on three gateways wake their function and survive the loss of the leader.
+//! Queued requests on three gateways wake their function and survive the loss of the leader or of
+//! the pod that has accepted them.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -101,6 +102,52 @@ fn delivers_queued_requests_after_leader_crash() -> Result<()> {
         accepted.len()
     );
     fixture.wait_ready("slimfaas", 3)
+}
+
+#[test]
+fn accepted_work_ends_with_its_container_and_with_its_pod() -> Result<()> {
+    let install = Install {
+        replicas: 3,
+        ..Install::default()
+    };
+    let Some(fixture) = Fixture::install("accepted", &install)? else {
+        return Ok(());
+    };
+    let policy = r#"{"DefaultAsync":{"HttpTimeout":3600,"TimeoutRetries":[1,1]}}"#;
+    // The pod of a StatefulSet keeps its name throughout.
+    let workload = Workload {
+        kind: "StatefulSet",
+        annotations: &[FUNCTION, ("SlimFaas/Configuration", policy)],
+        ..Workload::default()
+    };
+    fixture.apply(&workload.yaml())?;
+
+    wait("a stored call", TIMEOUT, || {
+        let answer = fixture.call("/async-function/fibonacci/status/202")?;
+        Ok((answer.status == 202).then_some(()))
+    })?;
+    wait_for_acceptances(&fixture, 1)?;
+
+    wait("a crash", TIMEOUT, || {
+        let answer = fixture.call("/function/fibonacci/crash")?;
+        Ok((answer.status >= 500).then_some(()))
+    })?;
+    wait_for_acceptances(&fixture, 2)?;
+
+    fixture.kubectl(&["rollout", "restart", "statefulset/fibonacci"])?;
+    wait_for_acceptances(&fixture, 3)
+}
+
+/// Waits until the function has answered 202 to `expected` attempts.
+fn wait_for_acceptances(fixture: &Fixture, expected: u64) -> Result<()> {
+    let outcome = wait(&format!("{expected} accepted attempts"), TIMEOUT, || {
+        let mut attempts = 0;
+        for (_, text) in scrapes(fixture)? {
+            attempts += metrics::sum(&text, "slimfaas_async_attempts_total", &["outcome=\"2xx\""])?;
+        }
+        Ok((attempts == expected).then_some(()))
+    });
+    outcome.with_context(|| stored(fixture))
 }
 
 /// Returns the pod that reports itself as the store's leader.

@@ -1,16 +1,20 @@
 //! A function with three replicas, of which some fail while they stay ready.
 
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use anyhow::Result;
 use serde_json::{Value, json};
 use slimfaas_tests::api_server::{self, ApiServer};
 use slimfaas_tests::backend::{Backend, Latch, Reply, Request};
-use slimfaas_tests::gateway::{Gateway, reserve_ports};
+use slimfaas_tests::gateway::{Fixed, Gateway, reserve_ports};
 use slimfaas_tests::process::Scratch;
-use slimfaas_tests::queue::{LIMIT, Producer, annotations, status, storing};
+use slimfaas_tests::queue::{LIMIT, Producer, annotations, dead_letters_at_end, status, storing};
 use slimfaas_tests::wait::wait_until;
+
+use super::nodes::wait_voters;
 
 const EJECTIONS: &str = "slimfaas_replica_ejections_total";
 
@@ -77,28 +81,61 @@ impl ThreePods {
         pod
     }
 
-    /// Starts a gateway, and waits until it has found all pods ready.
     pub(super) fn gateway(&self) -> Result<Gateway> {
-        let kubeconfig = self.dir.path().join("kubeconfig");
-        std::fs::write(&kubeconfig, self.api.kubeconfig())?;
-
-        let mut own_pod = api_server::pod("gateway", "demo", "StatefulSet", "slimfaas");
-        own_pod["metadata"]["name"] = json!("slimfaas-0");
-        own_pod["status"]["podIP"] = json!("127.0.0.1");
-        self.api.add_object("pods", own_pod);
-        let gateway = storing(&self.dir)?
-            .set("SlimFaas__Orchestrator", "Kubernetes")
-            .set("SlimFaas__Namespace", "demo")
-            .set("SlimFaas__Peer__Port", reserve_ports(1)?)
-            .set("KUBECONFIG", kubeconfig.display())
-            .start_ready()?;
-
-        wait_until("three ready pods", LIMIT, || {
-            let status = gateway.get("/status-function/app")?;
-            Ok(serde_json::from_slice::<Value>(&status.body)?["NumberReady"] == 3)
-        })?;
-        Ok(gateway)
+        Ok(self.gateways(1)?.remove(0))
     }
+
+    /// Starts gateways that share a store, and waits until each has found all pods ready.
+    fn gateways(&self, count: u8) -> Result<Vec<Gateway>> {
+        let dir = self.dir.path();
+        std::fs::write(dir.join("kubeconfig"), self.api.kubeconfig())?;
+        std::fs::write(dir.join("key"), "replicas-replicas-replicas-replicas")?;
+        let peer_port = reserve_ports(1)?;
+
+        let mut prepared = Vec::new();
+        for index in 0..count {
+            let name = format!("slimfaas-{index}");
+            let host = Ipv4Addr::new(127, 0, index, 1);
+            self.api.add_object("pods", gateway_pod(&name, host));
+
+            let gateway = storing(&self.dir)?
+                .host(host)
+                .set("SlimFaas__Orchestrator", "Kubernetes")
+                .set("SlimFaas__Namespace", "demo")
+                .set("SlimFaas__Hostname", &name)
+                .set("SlimFaas__Store__Directory", dir.join(&name).display())
+                .set("SlimFaas__Peer__Port", peer_port)
+                .set("SlimFaas__Peer__KeyFile", dir.join("key").display())
+                .set("KUBECONFIG", dir.join("kubeconfig").display());
+            prepared.push(gateway);
+        }
+        let gateways = prepared
+            .into_iter()
+            .map(Fixed::start)
+            .collect::<Result<Vec<_>>>()?;
+
+        for gateway in &gateways {
+            wait_voters(gateway, count.into())?;
+            gateway.wait_until_ready()?;
+            wait_until("three ready pods", LIMIT, || {
+                let status = gateway.get("/status-function/app")?;
+                Ok(serde_json::from_slice::<Value>(&status.body)?["NumberReady"] == 3)
+            })?;
+        }
+        Ok(gateways)
+    }
+}
+
+fn gateway_pod(name: &str, host: Ipv4Addr) -> Value {
+    let mut pod = api_server::pod(name, "demo", "StatefulSet", "slimfaas");
+    pod["metadata"]["name"] = json!(name);
+    pod["status"]["podIP"] = json!(host);
+    pod["status"]["conditions"] = json!([{"type": "Ready", "status": "True"}]);
+    pod["status"]["containerStatuses"] = json!([{
+        "name": "c", "image": "", "imageID": "", "ready": true, "restartCount": 0,
+        "state": {"running": {}},
+    }]);
+    pod
 }
 
 fn first_pod_fails(pod: u8, _: &Request) -> Reply {
@@ -146,6 +183,27 @@ fn queued_calls_wait_for_busy_replicas_until_the_ejected_one_recovers() -> Resul
 
     app.pods[0].wait_for_requests(98)?;
     assert!(gateway.metric("slimfaas_async_failed_attempts_total", &[])? < 15);
+    Ok(())
+}
+
+#[test]
+fn three_gateways_share_the_permits_of_the_working_replicas() -> Result<()> {
+    const CALLS: usize = 200;
+
+    let mut settings = annotations(&json!({"TimeoutRetries": vec![1; 30]}));
+    settings["SlimFaas/NumberParallelRequestPerPod"] = json!("1");
+    let app = ThreePods::deploy(settings, |pod, request| {
+        if pod > 0 {
+            std::thread::sleep(Duration::from_millis(100));
+        }
+        first_pod_fails(pod, request)
+    })?;
+    let gateways = app.gateways(3)?;
+
+    Producer::connect(&gateways[0], 1)?.send_all("task", CALLS)?;
+
+    assert_eq!(dead_letters_at_end(&gateways[0])?, 0);
+    assert!(app.pods[0].requests().len() < CALLS / 4);
     Ok(())
 }
 

@@ -96,6 +96,9 @@ impl Transport for FaultyTransport {
 }
 
 async fn start(names: &[&str], delays: Vec<Duration>) -> (StoreCluster, Arc<Faults>) {
+    // The real wall clock would fall behind, and the leader would add entries that record this.
+    clock::simulate_utc(clock::now(), clock::utc());
+
     let faults = Arc::new(Faults {
         delays,
         ..Faults::default()
@@ -172,7 +175,10 @@ async fn a_leader_whose_entries_never_arrive_is_replaced() {
 
 #[tokio::test(start_paused = true)]
 async fn a_slow_follower_does_not_keep_the_log_beyond_its_limit() {
-    const ENTRIES_MAX: usize = LOG_BYTES_MAX / ENTRY_BYTES;
+    // Each call then has one entry, and the follower falls behind even a leader that waits for it.
+    const LARGE_ENTRY_BYTES: usize = 2 * ENTRY_BYTES;
+    const ENTRIES_MAX: usize = LOG_BYTES_MAX / LARGE_ENTRY_BYTES;
+
     let delays = vec![Duration::from_millis(900); 1000];
     let (cluster, faults) = start(&["a", "b", "c"], delays).await;
     let leader = cluster.leader().await;
@@ -180,11 +186,13 @@ async fn a_slow_follower_does_not_keep_the_log_beyond_its_limit() {
     *faults.only.lock() = Some(FaultyLink::To(cluster.nodes[follower].at));
 
     let leader = &cluster.nodes[&leader];
-    for _ in 0..6 * ENTRIES_MAX {
-        leader.propose(padding(ENTRY_BYTES)).await;
+    for _ in 0..5 * ENTRIES_MAX {
+        leader.propose(padding(LARGE_ENTRY_BYTES)).await;
+        // A purge waits for the call in flight, so writing must take time too.
+        tokio::time::sleep(Duration::from_millis(100)).await;
 
         let entries = leader.store.status().last_log - leader.store.first_log();
-        assert!(entries < 3 * ENTRIES_MAX as u64, "{entries} entries");
+        assert!(entries < 2 * ENTRIES_MAX as u64, "{entries} entries");
     }
 }
 
@@ -281,13 +289,10 @@ async fn the_next_leader_completes_a_joint_membership() {
     let leader = cluster.leader().await;
     let follower = if leader == "a" { "b" } else { "a" };
 
+    // A change of only one voter needs no joint membership. After a scale-down, the next leader
+    // would plan the same change anyway.
     start_with_disk(&mut cluster, "d").await;
     start_with_disk(&mut cluster, "e").await;
-    cluster.until_voters(5).await;
-    tokio::time::sleep(Duration::from_secs(1)).await;
-
-    // A change of only one voter needs no joint membership.
-    cluster.scale_to(&["a", "b", "c"]);
     let changing = async {
         while !is_joint(&cluster, follower) {
             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -337,9 +342,19 @@ async fn a_leader_that_has_removed_itself_does_not_lead_after_a_restart() {
         .filter(|name| *name != leader)
         .collect();
 
+    // The leader must not learn of its successor.
+    let node = cluster.store(&leader).inner.node().unwrap();
+    let mut metrics = node.context.raft.server_metrics();
+    drop(node);
     cluster.scale_to(&others);
-    cluster.stop(&leader).await;
-    for name in others {
+    let removed =
+        metrics.wait_until(|now| now.committed_membership_config.voter_ids().count() == 2);
+    tokio::time::timeout(WAIT, removed).await.unwrap().unwrap();
+    cluster.cut(&leader, true);
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert!(!cluster.store(&leader).role().borrow().leads);
+
+    for name in disks.keys() {
         cluster.kill(name).await;
     }
     start(&mut cluster, &leader).await;

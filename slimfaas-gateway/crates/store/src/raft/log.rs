@@ -9,6 +9,7 @@ use std::sync::Arc;
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{LogIdOptionExt, LogState, OptionalSend, RaftLogReader};
 use parking_lot::Mutex;
+use slimfaas_platform::clock;
 
 use super::log_database::LogDatabase;
 use super::shared::StoreShared;
@@ -195,6 +196,7 @@ impl RaftLogStorage<Types> for RaftLog {
         let save = |done| Job::Log(LogChange::SaveVote(*vote, done));
         self.disk.ask(save).await?;
         *self.shared.log.vote.lock() = Some(*vote);
+        *self.shared.log.voted_at.lock() = Some(clock::now());
         Ok(())
     }
 

@@ -47,6 +47,10 @@ const SPARE_FOLLOWER_DELAY: Duration = Duration::from_millis(10);
 /// A disk that is always slow gets the time of three more syncs.
 const LEADER_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Syncs from a candidate's saved vote until its followers hear from it as their leader: a voter's
+/// vote, the leader's committed vote, and the follower's.
+const ELECTION_SYNCS: u32 = 3;
+
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Timeout of the last chunk of a snapshot, which includes its installation.
@@ -102,6 +106,13 @@ impl RaftPeers {
 
     fn is_too_slow_to_lead(&self) -> bool {
         self.shared.disk.writing_for() > LEADER_WRITE_TIMEOUT + 3 * self.shared.disk.sync_time()
+    }
+
+    /// Returns whether the election in which this node last voted may still be waiting for disks.
+    fn is_election_syncing(&self) -> bool {
+        let voted_at = *self.shared.log.voted_at.lock();
+        let election_time = ELECTION_SYNCS * self.shared.disk.sync_time();
+        voted_at.is_some_and(|at| clock::now() < at + election_time)
     }
 
     /// Returns whether a peer has answered the last poll, with a working disk.
@@ -236,6 +247,12 @@ impl RaftNetworkV2<Types> for PeerConnection {
         rpc: VoteRequest<Types>,
         _option: RPCOption,
     ) -> RpcResult<VoteResponse<Types>> {
+        // openraft's election timeout runs during the syncs of an election. With slow disks, each
+        // election would be ended by the next.
+        if self.network.is_election_syncing() {
+            return Err(unreachable("the last election may still succeed").into());
+        }
+
         let body = wire::vote_request(&rpc);
         self.call(
             kind::PRE_VOTE,

@@ -97,6 +97,8 @@ pub(super) struct LogProgress {
     pub(super) news: watch::Sender<LogNews>,
     /// The last saved vote. A leader's vote is saved before its entries.
     pub(super) vote: Mutex<Option<Vote>>,
+    /// Time at which this process last saved a vote.
+    pub(super) voted_at: Mutex<Option<Instant>>,
     /// Index of the last entry that local reads include.
     pub(super) visible: watch::Sender<Option<u64>>,
 }

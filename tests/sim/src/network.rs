@@ -12,6 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use slimfaas_peer::{CallError, CallKind, Lost, NotDone};
+use slimfaas_store::test_util::forge_append_answer;
 use slimfaas_store::transport::{Calling, Transport};
 use tokio::sync::oneshot;
 
@@ -34,10 +35,6 @@ impl Packet {
             call: self.call,
             content,
         }
-    }
-
-    fn is_append(&self) -> bool {
-        matches!(&self.content, Content::Call(payload) if payload.first() == Some(&APPEND))
     }
 }
 
@@ -165,10 +162,6 @@ pub struct Network {
     pub invents_answers: bool,
 }
 
-/// First byte of a call that appends to the log, and a peer's answer of success.
-const APPEND: u8 = 1;
-const APPENDED: [u8; 2] = [0, 0];
-
 impl Network {
     pub fn new(rng: SharedRng) -> Self {
         Self {
@@ -203,8 +196,13 @@ impl Network {
 
     /// Returns the answer that the planted bug gives to a lost packet.
     fn invented_answer(&self, lost: &Packet) -> Option<Packet> {
-        let success = Content::Answer(Bytes::from_static(&APPENDED));
-        (self.invents_answers && lost.is_append()).then(|| lost.reply(success))
+        match &lost.content {
+            Content::Call(call) if self.invents_answers => {
+                let success = forge_append_answer(call.clone())?;
+                Some(lost.reply(Content::Answer(success)))
+            }
+            _ => None,
+        }
     }
 
     fn schedule(&mut self, now_ms: u64, packet: Packet) {

@@ -47,6 +47,8 @@ mod writer;
 
 pub use self::database::{StorageBackend, StoreBackend};
 pub use self::options::{Storage, StoreOptions};
+#[cfg(feature = "test-util")]
+pub use self::serve::forge_append_answer;
 pub use self::shared::{DiskLatency, DiskWriter, StoreCounters};
 pub(crate) use self::snapshot::SnapshotSource;
 pub(crate) use self::spool::Spool;

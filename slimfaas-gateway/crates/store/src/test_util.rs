@@ -13,3 +13,6 @@ pub mod cluster;
 pub mod disk;
 pub mod queue;
 pub mod tables;
+
+#[cfg(feature = "test-util")]
+pub use crate::raft::forge_append_answer;

@@ -301,3 +301,16 @@ fn respond<T, E>(response: Result<T, E>, encode: fn(&T) -> Bytes) -> Bytes {
 fn answer_vote(vote: &Vote) -> Bytes {
     served(&wire::encoded(24, |writer| wire::write_vote(writer, vote)))
 }
+
+/// Returns the answer of a peer that has stored the entries of a call, if that is an append. The
+/// simulation plants a bug with it.
+#[cfg(feature = "test-util")]
+pub fn forge_append_answer(call: Bytes) -> Option<Bytes> {
+    let mut reader = Reader::new(call);
+    if CallHeader::read(&mut reader).ok()?.kind != kind::APPEND {
+        return None;
+    }
+
+    let request = wire::read_append_request(&mut reader).ok()?;
+    Some(served(&wire::append_response(&Ok(request.last_log_id()))))
+}

@@ -98,7 +98,9 @@ fn record_applied(jobs: &Jobs, command: &Command) {
 
     match command {
         Command::Job(JobCommand::Start { id, .. }) => tracing::info!(run = %id, "started a run"),
-        Command::Job(JobCommand::Finish { id, end }) => record_end(jobs, *id, end),
+        Command::Job(JobCommand::Finish { id, end } | JobCommand::Refused { id, end }) => {
+            record_end(jobs, *id, end);
+        }
         Command::Job(JobCommand::Adopt { id, job, .. }) => tracing::info!(
             %job,
             run = %id,
@@ -215,7 +217,7 @@ async fn create(jobs: &Jobs, name: RunName) -> Result<(), RetryLater> {
 
     if let Some(refusal) = refusal_of(jobs, &run).await? {
         let end = RunEnd::failed(&format!("access denied: {refusal}"));
-        return propose(jobs, Command::Job(JobCommand::Finish { id, end })).await;
+        return propose(jobs, Command::Job(JobCommand::Refused { id, end })).await;
     }
 
     match jobs.runner.create(&run).await {
@@ -223,7 +225,7 @@ async fn create(jobs: &Jobs, name: RunName) -> Result<(), RetryLater> {
         Err(JobError::Refused(reason)) => {
             tracing::warn!(%job, run = %id, reason, "the cluster rejected a run; it has failed");
             let end = RunEnd::failed(&reason);
-            propose(jobs, Command::Job(JobCommand::Finish { id, end })).await
+            propose(jobs, Command::Job(JobCommand::Refused { id, end })).await
         }
         Err(error) => {
             tracing::warn!(%job, run = %id, %error, "failed to create a run; will retry");
@@ -322,7 +324,9 @@ impl RunTrace {
         /// A run is traced as a single attempt, however often the orchestrator restarts it.
         const ONLY_ATTEMPT: u32 = 1;
 
-        let Command::Job(JobCommand::Finish { id, end }) = command else {
+        let Command::Job(JobCommand::Finish { id, end } | JobCommand::Refused { id, end }) =
+            command
+        else {
             return None;
         };
         // Without a tracer, the reads below would be wasted.

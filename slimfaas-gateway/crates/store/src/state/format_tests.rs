@@ -199,6 +199,10 @@ fn run_commands() -> Vec<JobCommand> {
     });
     let advance = [
         JobCommand::Created { id: run_id(31) },
+        JobCommand::Refused {
+            id: run_id(31),
+            end: job::RunEnd::failed("exceeded quota"),
+        },
         JobCommand::Finish {
             id: run_id(32),
             end: job::RunEnd::Succeeded,

@@ -552,7 +552,7 @@ fn run_limits(log: &mut ScenarioLog) {
 
 /// Applies each command in each phase of a run.
 fn run_phases(log: &mut ScenarioLog) {
-    let commands: [fn(RunId) -> JobCommand; 8] = [
+    let commands: [fn(RunId) -> JobCommand; 9] = [
         run_with_callback,
         |id| JobCommand::Start {
             id,
@@ -568,6 +568,10 @@ fn run_phases(log: &mut ScenarioLog) {
         |id| JobCommand::Finish {
             id,
             end: RunEnd::failed("exit code 3"),
+        },
+        |id| JobCommand::Refused {
+            id,
+            end: RunEnd::failed("exceeded quota"),
         },
         |id| JobCommand::Adopt {
             id,

@@ -79,6 +79,14 @@ tagged! {
             /// The instant, in Unix milliseconds.
             planned_ms: u64,
         } = 11,
+        /// The creation of the run was refused. Ends the run, unless it has been created since: a
+        /// former leader's refusal may arrive after its successor has started the run.
+        Refused {
+            /// Id of the run.
+            id: RunId,
+            /// The failure, with the reason of the refusal.
+            end: RunEnd,
+        } = 12,
     }
 }
 
@@ -111,6 +119,7 @@ impl JobCommand {
             Self::Skip { .. }
             | Self::Start { .. }
             | Self::Created { .. }
+            | Self::Refused { .. }
             | Self::Finish { .. }
             | Self::Delete { .. }
             | Self::Forget { .. }
@@ -218,7 +227,7 @@ impl JobCommand {
         match self {
             Self::Run(run) => run.bytes() + 256,
             Self::Schedule(schedule) => schedule.spec.len() + 256,
-            Self::Finish { .. } => error_text::BYTES_MAX + 64,
+            Self::Finish { .. } | Self::Refused { .. } => error_text::BYTES_MAX + 64,
             _ => 192,
         }
     }

@@ -205,6 +205,7 @@ impl JobRegistry {
             JobCommand::Run(run) => self.queue_run(run, now_ms, tables)?,
             JobCommand::Start { id, .. }
             | JobCommand::Created { id }
+            | JobCommand::Refused { id, .. }
             | JobCommand::Finish { id, .. }
             | JobCommand::Delete { id }
             | JobCommand::Forget { id } => self.change_phase(id, command, now_ms, tables)?,
@@ -372,7 +373,13 @@ impl JobRegistry {
                 at_ms: *at_ms,
                 is_created: true,
             },
-            (JobCommand::Finish { end, .. }, Started { at_ms, .. }) => {
+            (JobCommand::Refused { .. }, Started { is_created, .. }) if *is_created => {
+                return Ok(Reply::Stale);
+            }
+            (
+                JobCommand::Finish { end, .. } | JobCommand::Refused { end, .. },
+                Started { at_ms, .. },
+            ) => {
                 tables.remove(StateTable::JobSpecs, &id.0)?;
                 Finished {
                     started_ms: *at_ms,

@@ -153,6 +153,7 @@ impl Model {
             Step::Run(number) => self.enqueue(number),
             Step::Start(number, _)
             | Step::Created(number)
+            | Step::Refused(number)
             | Step::Finish(number, _)
             | Step::Delete(number)
             | Step::Forget(number) => self.advance(number, step),
@@ -231,7 +232,7 @@ impl Model {
         self.runs[index].phase = match (step, self.runs[index].phase) {
             (Step::Start(_, slots), Queued) if used_slots < *slots => Started,
             (Step::Created(_), Started) => Created,
-            (Step::Finish(..), Started | Created) => Finished,
+            (Step::Refused(_), Started) | (Step::Finish(..), Started | Created) => Finished,
             (Step::Delete(_), Started | Created | DeletingWithSlot) => DeletingWithSlot,
             (Step::Delete(_), Finished | Deleting) => Deleting,
             (Step::Delete(_), Queued)
@@ -263,6 +264,7 @@ enum Step {
     Run(u8),
     Start(u8, u32),
     Created(u8),
+    Refused(u8),
     Finish(u8, bool),
     Delete(u8),
     Forget(u8),
@@ -282,6 +284,10 @@ impl Step {
                 concurrency,
             },
             Self::Created(number) => JobCommand::Created { id: id(number) },
+            Self::Refused(number) => JobCommand::Refused {
+                id: id(number),
+                end: RunEnd::failed("exceeded quota"),
+            },
             Self::Finish(number, succeeded) => {
                 let end = if succeeded {
                     RunEnd::Succeeded
@@ -335,6 +341,7 @@ fn steps() -> impl Strategy<Value = Step> {
         4 => number.clone().prop_map(Step::Run),
         4 => (number.clone(), 0..4_u32).prop_map(|(number, slots)| Step::Start(number, slots)),
         2 => number.clone().prop_map(Step::Created),
+        1 => number.clone().prop_map(Step::Refused),
         2 => (number.clone(), any::<bool>())
             .prop_map(|(number, succeeded)| Step::Finish(number, succeeded)),
         1 => number.clone().prop_map(Step::Delete),
@@ -540,4 +547,17 @@ fn clients_take_turns_and_their_runs_survive_a_restart() {
         JobRegistry::load(&machine.tables).unwrap(),
         machine.state.jobs
     );
+}
+
+#[test]
+fn a_late_refusal_does_not_free_the_slot_of_a_created_run() {
+    let mut machine = Machine::default();
+    for step in [Step::Run(1), Step::Start(1, 1), Step::Created(1)] {
+        machine.apply(step.command(0), 0);
+    }
+
+    let reply = machine.apply(Step::Refused(1).command(0), 0);
+
+    assert_eq!(reply, Reply::Stale);
+    assert!(machine.view().runs[&id(1)].holds_slot());
 }

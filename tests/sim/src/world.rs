@@ -471,6 +471,11 @@ impl World {
         if self.stopping_all.is_none() || !self.running().is_empty() {
             return;
         }
+
+        // A node may have crashed before its turn. Nothing would restart it after a late stop.
+        self.scheduled_actions
+            .retain(|_, action| !matches!(action, Action::Stop(_)));
+
         let lost = self
             .stopping_all
             .take()

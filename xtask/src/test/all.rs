@@ -16,7 +16,7 @@ use super::{presubmit, quick, simulation};
 
 /// Upper limit for the instructions per call of the release build, with 3 % to spare. Lower it
 /// after an improvement.
-const INSTRUCTIONS_MAX: &str = "46700";
+const INSTRUCTIONS_MAX: &str = "46300";
 
 /// A part of `--all`. Parts are independent of each other, and those after `simulation` test the
 /// release build. All but `quick` have a profile of their name in `.config/nextest.toml`.

@@ -3,6 +3,7 @@
 //! Each grant is accounted to a namespace, a client and a function. When a budget is exhausted,
 //! grants of the namespace that holds most are revoked for namespaces that hold less. Within one
 //! namespace this applies to clients, and within one client, such as an ingress, to functions.
+//! A large grant that can wait first takes its turn instead: see `Grant::grow_in_turn`.
 
 mod accounts;
 pub mod body;
@@ -23,7 +24,33 @@ use self::accounts::{Accounts, GrantKey};
 /// Retry interval while waiting: grants may have become unused.
 const ATTEMPT_INTERVAL: Duration = Duration::from_millis(250);
 
+/// Time for which a grant waits for its turn before grants in use are revoked for it.
+const TURN_GRACE_PERIOD: Duration = Duration::from_secs(10);
+
+/// The grants that take turns leave this part of a budget to the others: a quarter.
+const TURN_HEADROOM_DIVISOR: u64 = 4;
+
 pub use self::accounts::{Holding, Priority};
+
+/// The grants that may be revoked to make room for another.
+#[derive(Clone, Copy)]
+enum Revoke {
+    /// Those of a client that would still hold more.
+    ByShares,
+    /// Those of a client that holds more by twice the amount. Equal clients differ by one grant
+    /// whenever the room does not divide evenly.
+    ByClearMargin,
+    /// Unused ones of a client that holds more now.
+    OnlyUnused,
+}
+
+/// The rule by which a request for an amount gets room.
+#[derive(Clone, Copy)]
+struct RoomRule {
+    /// The most that all grants may hold afterwards.
+    ceiling: u64,
+    revoke: Revoke,
+}
 
 /// The budget is exhausted, and no other client holds more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -41,6 +68,8 @@ pub struct Budget<F, H> {
     released: Notify,
     /// Sum of the grants that wait to grow.
     growing: AtomicU64,
+    /// Sum of the grants that wait for their turn. They wait much longer, so they are counted apart.
+    awaiting_turn: AtomicU64,
     used: AtomicU64,
     refused: AtomicU64,
     revoked: AtomicU64,
@@ -54,6 +83,7 @@ impl<F: Clone + Ord, H: Holding> Budget<F, H> {
             accounts: Mutex::new(Accounts::new()),
             released: Notify::new(),
             growing: AtomicU64::new(0),
+            awaiting_turn: AtomicU64::new(0),
             used: AtomicU64::new(0),
             refused: AtomicU64::new(0),
             revoked: AtomicU64::new(0),
@@ -99,7 +129,7 @@ impl<F: Clone + Ord, H: Holding> Budget<F, H> {
         holding: &Arc<H>,
     ) -> Result<Grant<F, H>, Exhausted> {
         let mut accounts = self.accounts.lock();
-        self.make_room(&mut accounts, client, function, amount)?;
+        self.make_room(&mut accounts, client, function, amount, self.by_shares())?;
         let key = accounts.open(client, function, Arc::clone(holding));
         accounts.add(&key, amount);
         self.used.store(accounts.used(), Ordering::Relaxed);
@@ -204,6 +234,13 @@ impl<F: Clone + Ord, H: Holding> Budget<F, H> {
         self.used.load(Ordering::Relaxed)
     }
 
+    fn by_shares(&self) -> RoomRule {
+        RoomRule {
+            ceiling: self.limit(),
+            revoke: Revoke::ByShares,
+        }
+    }
+
     /// Revokes grants until `amount` fits.
     fn make_room(
         &self,
@@ -211,16 +248,25 @@ impl<F: Clone + Ord, H: Holding> Budget<F, H> {
         client: Payer,
         function: &F,
         amount: u64,
+        rule: RoomRule,
     ) -> Result<(), Exhausted> {
         let limit = self.limit();
-        if amount > limit {
+        if amount > rule.ceiling {
             return Err(Exhausted { limit });
         }
 
-        while accounts.used().saturating_add(amount) > limit {
-            let Some(victim) = accounts.choose_victim(client, function, amount, limit) else {
+        let margin = match rule.revoke {
+            Revoke::ByShares => amount,
+            Revoke::ByClearMargin => 2 * amount,
+            Revoke::OnlyUnused => 0,
+        };
+        while accounts.used().saturating_add(amount) > rule.ceiling {
+            let Some(victim) = accounts.choose_victim(client, function, margin, limit) else {
                 return Err(Exhausted { limit });
             };
+            if matches!(rule.revoke, Revoke::OnlyUnused) && !accounts.is_unused(&victim) {
+                return Err(Exhausted { limit });
+            }
             if let Some(holding) = accounts.close(&victim) {
                 self.revoked.fetch_add(1, Ordering::Relaxed);
                 holding.revoke();
@@ -245,31 +291,77 @@ impl<F: Clone + Ord, H: Holding> Grant<F, H> {
     ///
     /// Fails if the grant was revoked or the budget is exhausted.
     pub fn grow(&mut self, by: u64) -> Result<(), Exhausted> {
-        self.try_grow(by)
+        self.try_grow(by, self.budget.by_shares())
             .inspect_err(|_exhausted| self.budget.count_refusal())
     }
 
     /// Increases the amount like `grow`, but waits up to `timeout` for other grants to be released.
-    /// Does not wait while waiting grants hold half of the budget: if all waited, none would be
-    /// released.
     pub(crate) async fn grow_within(
         &mut self,
         by: u64,
         timeout: Duration,
     ) -> Result<(), Exhausted> {
         let budget = Arc::clone(&self.budget);
-        let others = budget.growing.fetch_add(self.amount, Ordering::Relaxed);
-        let _growing = scopeguard::guard(self.amount, |amount| {
-            budget.growing.fetch_sub(amount, Ordering::Relaxed);
+        let attempt = |grant: &mut Self| grant.try_grow(by, budget.by_shares());
+        self.wait_to_grow(by, timeout, &budget.growing, attempt)
+            .await
+    }
+
+    /// Increases the amount like `grow_within`, but lets the grants in use finish: none is revoked
+    /// before [`TURN_GRACE_PERIOD`] has passed. Of the waiting clients, those that hold least go first.
+    ///
+    /// A part of the budget stays free, or small grants would get their room by revoking these.
+    pub(crate) async fn grow_in_turn(
+        &mut self,
+        by: u64,
+        timeout: Duration,
+    ) -> Result<(), Exhausted> {
+        let budget = Arc::clone(&self.budget);
+        let client = self.key.client;
+        budget.accounts.lock().waiting.add(client, 1);
+        scopeguard::defer! { budget.accounts.lock().waiting.remove(&client, 1); }
+
+        let limit = budget.limit();
+        let ceiling = limit - limit / TURN_HEADROOM_DIVISOR;
+        let grace_end = clock::now() + TURN_GRACE_PERIOD;
+        let attempt = |grant: &mut Self| {
+            if budget.accounts.lock().has_waiter_before(client, by) {
+                return Err(Exhausted { limit });
+            }
+
+            let revoke = if clock::now() < grace_end {
+                Revoke::OnlyUnused
+            } else {
+                Revoke::ByClearMargin
+            };
+            grant.try_grow(by, RoomRule { ceiling, revoke })
+        };
+        self.wait_to_grow(by, timeout, &budget.awaiting_turn, attempt)
+            .await
+    }
+
+    /// Repeats `attempt` for up to `timeout`. Grows without a wait while the `waiting` grants hold half of
+    /// the budget: if all waited, none would be released.
+    async fn wait_to_grow(
+        &mut self,
+        by: u64,
+        timeout: Duration,
+        waiting: &AtomicU64,
+        attempt: impl Fn(&mut Self) -> Result<(), Exhausted>,
+    ) -> Result<(), Exhausted> {
+        let budget = Arc::clone(&self.budget);
+        let others = waiting.fetch_add(self.amount, Ordering::Relaxed);
+        let _waiting = scopeguard::guard(self.amount, |amount| {
+            waiting.fetch_sub(amount, Ordering::Relaxed);
         });
 
         if others >= budget.limit() / 2 {
             return self.grow(by);
         }
-        budget.retry_within(timeout, || self.try_grow(by)).await
+        budget.retry_within(timeout, || attempt(self)).await
     }
 
-    fn try_grow(&mut self, by: u64) -> Result<(), Exhausted> {
+    fn try_grow(&mut self, by: u64, rule: RoomRule) -> Result<(), Exhausted> {
         let budget = &*self.budget;
         let revoked = Exhausted {
             limit: budget.limit(),
@@ -279,7 +371,7 @@ impl<F: Clone + Ord, H: Holding> Grant<F, H> {
         if !accounts.is_open(&self.key) {
             return Err(revoked);
         }
-        budget.make_room(&mut accounts, self.key.client, &self.key.function, by)?;
+        budget.make_room(&mut accounts, self.key.client, &self.key.function, by, rule)?;
         // Making room may have revoked this grant.
         if !accounts.is_open(&self.key) {
             return Err(revoked);

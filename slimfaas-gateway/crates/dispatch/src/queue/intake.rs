@@ -558,7 +558,8 @@ impl Intake for QueueIntake {
     ) -> IntakeFuture<'_, Box<dyn BodyUpload>> {
         Box::pin(async move {
             let intake = &self.0;
-            buffer.grow_to(upload_memory(intake.memory_bytes)).await?;
+            let memory_bytes = upload_memory(intake.memory_bytes);
+            buffer.grow_for_upload(memory_bytes).await?;
             intake.update_upload_limit();
             let disk_grant = buffer
                 .share_of(&intake.uploading, UPLOAD_STEP_BYTES)
@@ -710,7 +711,9 @@ impl BodyUpload for Uploading {
             self.written += data.len() as u64;
             self.grow_grant()?;
 
-            self.upload.write(data).await.map_err(upload_rejection)
+            let arrival = self.grant.holding();
+            let written = arrival.paused_during(self.upload.write(data)).await;
+            written.map_err(upload_rejection)
         })
     }
 

@@ -56,6 +56,8 @@ pub(super) struct Accounts<F, H> {
     clients: BTreeMap<Payer, ClientAccount<F, H>>,
     /// The clients of each namespace in order of what they hold.
     by_held: BTreeSet<(Option<Tenant>, u64, IpAddr)>,
+    /// The number of each client's grants that wait for their turn.
+    pub(super) waiting: Tally<Payer>,
     /// The id of the next grant.
     next: u64,
 }
@@ -112,6 +114,7 @@ impl<F: Clone + Ord, H: Holding> Accounts<F, H> {
             tenants: Tally::default(),
             clients: BTreeMap::new(),
             by_held: BTreeSet::new(),
+            waiting: Tally::default(),
             next: 0,
         }
     }
@@ -122,6 +125,24 @@ impl<F: Clone + Ord, H: Holding> Accounts<F, H> {
 
     pub(super) fn held_by(&self, client: Payer) -> u64 {
         self.clients.get(&client).map_or(0, |client| client.held)
+    }
+
+    /// Returns whether another client waits for its turn, and would hold no more than `client` even
+    /// with `amount`. Clients of different namespaces are compared by what their namespaces hold.
+    pub(super) fn has_waiter_before(&self, client: Payer, amount: u64) -> bool {
+        let of_tenant = self.tenants.held(&client.tenant);
+        let of_client = self.held_by(client);
+        if of_tenant < amount {
+            return false;
+        }
+
+        self.waiting.iter().any(|(&waiter, _)| {
+            if waiter.tenant == client.tenant {
+                waiter != client && self.held_by(waiter) + amount <= of_client
+            } else {
+                self.tenants.held(&waiter.tenant) + amount <= of_tenant
+            }
+        })
     }
 
     /// Returns the clients of a namespace with their amounts, the largest first.
@@ -162,6 +183,12 @@ impl<F: Clone + Ord, H: Holding> Accounts<F, H> {
     pub(super) fn is_open(&self, key: &GrantKey<F>) -> bool {
         self.function(key.client, &key.function)
             .is_some_and(|function| function.grants.contains_key(&key.id))
+    }
+
+    pub(super) fn is_unused(&self, key: &GrantKey<F>) -> bool {
+        self.function(key.client, &key.function)
+            .and_then(|function| function.grants.get(&key.id))
+            .is_some_and(|grant| grant.rank(key.id).priority.is_unused())
     }
 
     fn function(&self, client: Payer, function: &F) -> Option<&FunctionAccount<H>> {

@@ -1,7 +1,7 @@
 //! Memory for request bodies that are buffered before they are forwarded or stored.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
 use slimfaas_model::function::FunctionId;
@@ -23,6 +23,9 @@ const STALLED_AFTER: Duration = Duration::from_secs(2);
 /// Maximum wait for memory. It exceeds [`STALLED_AFTER`], so that bodies that stall when the wait
 /// starts are revoked in time.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Maximum wait of an upload for its turn. Common proxies give up on a request after a minute.
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(50);
 
 /// The destination of a body. Each has a separate account within a client.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -97,6 +100,18 @@ impl Buffer {
             .await
     }
 
+    /// Grows to the `bytes` that an upload needs, after the uploads before it have made room.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the grant was revoked, or its turn has not come within 50 seconds.
+    pub async fn grow_for_upload(&mut self, bytes: u64) -> Result<(), Exhausted> {
+        let missing_bytes = bytes.saturating_sub(self.0.amount());
+        let arrival = Arc::clone(self.arrival());
+        let turn = self.0.grow_in_turn(missing_bytes, UPLOAD_TIMEOUT);
+        arrival.paused_during(turn).await
+    }
+
     /// Takes a grant of another budget for the same body. Revoking one revokes both.
     ///
     /// # Errors
@@ -123,6 +138,8 @@ pub struct Arrival {
     bytes: AtomicU64,
     /// The tick at which the body last completed [`PROGRESS_BYTES`].
     progressed: AtomicU64,
+    /// The gateway does not read the body now.
+    is_paused: AtomicBool,
     phase: AtomicU8,
     revocation: Revocation,
 }
@@ -143,6 +160,7 @@ impl Arrival {
         Self {
             bytes: AtomicU64::new(0),
             progressed: AtomicU64::new(Tick::of(clock::now()).0),
+            is_paused: AtomicBool::new(false),
             phase: AtomicU8::new(ARRIVING),
             revocation: Revocation::default(),
         }
@@ -155,6 +173,19 @@ impl Arrival {
             self.progressed
                 .store(Tick::of(clock::now()).0, Ordering::Relaxed);
         }
+    }
+
+    /// Awaits something other than the client, such as memory or a disk. That time does not make the
+    /// body a stalled one.
+    pub async fn paused_during<T>(&self, wait: impl Future<Output = T>) -> T {
+        let paused_at = clock::now();
+        self.is_paused.store(true, Ordering::Relaxed);
+        let output = wait.await;
+
+        let paused_millis = duration::millis(paused_at.elapsed());
+        self.progressed.fetch_add(paused_millis, Ordering::Relaxed);
+        self.is_paused.store(false, Ordering::Relaxed);
+        output
     }
 
     /// Marks the body as complete and staying in memory.
@@ -184,6 +215,7 @@ impl Arrival {
 impl Holding for Arrival {
     fn priority(&self, amount: u64) -> Priority {
         match self.phase.load(Ordering::Relaxed) {
+            ARRIVING if self.is_paused.load(Ordering::Relaxed) => Priority::InUse(amount),
             ARRIVING => {
                 let progressed = Tick(self.progressed.load(Ordering::Relaxed));
                 let waited = progressed.until(Tick::of(clock::now()));
@@ -206,7 +238,15 @@ impl Holding for Arrival {
 mod tests {
     use std::net::{IpAddr, Ipv4Addr};
 
+    use futures::future::{join, join_all};
+    use slimfaas_model::net::client::Tenant;
+    use tokio::time::sleep;
+
     use super::*;
+
+    const MIB: u64 = 1 << 20;
+    /// The memory for bodies with the chart's defaults, in which twelve uploads run at once.
+    const CHART_BYTES: u64 = 17 * MIB;
 
     const CLIENT: Payer = Payer {
         tenant: None,
@@ -240,12 +280,12 @@ mod tests {
     async fn keeps_a_body_that_makes_progress() {
         let arrival = Arrival::begin();
         for _ in 0..4 {
-            tokio::time::sleep(STALLED_AFTER / 2).await;
+            sleep(STALLED_AFTER / 2).await;
             arrival.received(usize::try_from(PROGRESS_BYTES).unwrap());
             assert_eq!(arrival.priority(7), Priority::InUse(7));
         }
 
-        tokio::time::sleep(STALLED_AFTER).await;
+        sleep(STALLED_AFTER).await;
         arrival.received(300);
         assert_eq!(arrival.priority(7), Priority::Unused(2000));
 
@@ -265,10 +305,7 @@ mod tests {
             |mut buffer: Buffer| async move { buffer.grow_to(2 * FIRST_BYTES).await.is_ok() };
 
         let began = clock::now();
-        assert_eq!(
-            futures::future::join(grow(first), grow(second)).await,
-            (true, false)
-        );
+        assert_eq!(join(grow(first), grow(second)).await, (true, false));
         assert_eq!(began.elapsed(), Duration::ZERO);
     }
 
@@ -286,5 +323,120 @@ mod tests {
             buffer.grow_to(bytes).await.unwrap();
             assert_eq!(memory.state().used, used * FIRST_BYTES, "{bytes}");
         }
+    }
+
+    fn user(number: u8) -> Payer {
+        Payer::new(None, Ipv4Addr::new(192, 0, 2, number).into())
+    }
+
+    /// Uploads for `seconds` without stalling. Returns the wait for memory, or `None` after a failure.
+    async fn upload(memory: &BodyMemory, client: Payer, seconds: u64) -> Option<Duration> {
+        let began = clock::now();
+        let mut buffer = memory.buffer(client, call()).await.ok()?;
+        let arrival = Arc::clone(buffer.arrival());
+
+        let uploading = async {
+            buffer.grow_for_upload(MIB).await.ok()?;
+            let waited = began.elapsed();
+            for _ in 0..seconds {
+                sleep(Duration::from_secs(1)).await;
+                arrival.received(usize::try_from(PROGRESS_BYTES).unwrap());
+            }
+            Some(waited)
+        };
+        arrival.unless_revoked(uploading).await.ok()?
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn uploads_wait_for_memory_and_leave_room_for_small_bodies() {
+        for users in [1, 2, 4, 5, 7, 13, 40, 100] {
+            let memory = BodyMemory::new(CHART_BYTES);
+            let uploads = (0..100).map(|number| upload(&memory, user(number % users), 4));
+            let small_body = async {
+                sleep(Duration::from_secs(1)).await;
+                let mut buffer = memory.buffer(user(200), call()).await.unwrap();
+                buffer.grow_to(192 << 10).await.unwrap();
+            };
+
+            let (waits, ()) = join(join_all(uploads), small_body).await;
+
+            assert!(waits.iter().all(Option::is_some), "{users}: {waits:?}");
+            assert_eq!(memory.state().revoked, 0, "{users}");
+            assert_eq!(memory.state().used, 0);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_client_with_the_fewest_uploads_goes_next() {
+        let memory = BodyMemory::new(CHART_BYTES);
+        let backlog = join_all((0..60).map(|_| upload(&memory, user(1), 4)));
+        let newcomer = async {
+            sleep(Duration::from_secs(1)).await;
+            upload(&memory, user(2), 4).await
+        };
+
+        let (backlog, waited) = join(backlog, newcomer).await;
+
+        assert!(waited.unwrap() < Duration::from_secs(4), "{waited:?}");
+        assert!(backlog.iter().all(Option::is_some));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn endless_uploads_delay_another_client_by_ten_seconds() {
+        let memory = BodyMemory::new(CHART_BYTES);
+        let endless = join_all((0..12).map(|_| upload(&memory, user(1), 600)));
+        let newcomer = async {
+            sleep(Duration::from_secs(1)).await;
+            upload(&memory, user(2), 4).await
+        };
+
+        let (_, waited) = join(endless, newcomer).await;
+
+        assert_eq!(waited, Some(Duration::from_secs(10)));
+        assert_eq!(memory.state().revoked, 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_namespace_gains_no_turns_by_its_pods() {
+        let memory = BodyMemory::new(CHART_BYTES);
+        let in_namespace = |namespace, number| Payer {
+            tenant: Some(Tenant::of(namespace)),
+            ..user(number)
+        };
+        let pods = (0..30).map(|number| upload(&memory, in_namespace("evil", number), 600));
+        let ingress = (0..2).map(|_| async {
+            sleep(Duration::from_secs(1)).await;
+            upload(&memory, in_namespace("shop", 200), 100).await
+        });
+
+        let (_, waits) = join(join_all(pods), join_all(ingress)).await;
+
+        assert_eq!(waits, [Some(Duration::from_secs(10)); 2]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_upload_takes_the_memory_of_a_stalled_one() {
+        for newcomer in [user(1), user(2)] {
+            let memory = BodyMemory::new(2 * MIB);
+            let mut stalled = memory.buffer(user(1), call()).await.unwrap();
+            stalled.grow_for_upload(MIB).await.unwrap();
+
+            assert_eq!(upload(&memory, newcomer, 1).await, Some(STALLED_AFTER));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_wait_for_the_disk_is_no_stall() {
+        let arrival = Arrival::begin();
+        let slow_write = async {
+            sleep(5 * STALLED_AFTER).await;
+            arrival.priority(7)
+        };
+
+        assert_eq!(arrival.paused_during(slow_write).await, Priority::InUse(7));
+        assert_eq!(arrival.priority(7), Priority::InUse(7));
+
+        sleep(STALLED_AFTER).await;
+        assert_eq!(arrival.priority(7), Priority::Unused(2000));
     }
 }

@@ -166,7 +166,8 @@ impl IntakeShared {
         buffer: &mut Buffer,
         files: &mut Vec<StoredBody>,
     ) -> Result<(), Rejection> {
-        buffer.grow_to(upload_memory(self.memory_bytes)).await?;
+        let memory_bytes = upload_memory(self.memory_bytes);
+        buffer.grow_for_upload(memory_bytes).await?;
         self.update_upload_limit();
         let total_bytes = body.bytes().saturating_mul(ids.len() as u64);
         let room_after = self.bodies.upload_room().saturating_sub(total_bytes);

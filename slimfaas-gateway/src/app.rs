@@ -36,8 +36,8 @@ use slimfaas_proxy::budget::body::BodyMemory;
 use slimfaas_proxy::events::{Events, EventsError};
 use slimfaas_proxy::queued::{Deliveries, Delivery, Intake};
 use slimfaas_proxy::{
-    Admission, Gateway, Handlers, OriginPolicy, ProxyWarnings, ServicePorts, ShutdownFlag, Tenancy,
-    TrafficStats, run_core,
+    Admission, Gateway, Handlers, OriginPolicy, ProxyWarnings, ServicePorts, ShutdownState,
+    Tenancy, TrafficStats, run_core,
 };
 use slimfaas_registry::Registry;
 use slimfaas_scaler::scraper::{Scraper, ScraperOptions};
@@ -50,9 +50,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 pub use crate::app::asynchronous::{AsynchronousError, open_offline_store};
 use crate::app::asynchronous::{QueueContext, QueueStorage, delivery_channels};
 use crate::app::budgets::Budgets;
-use crate::app::shutdown::{
-    DrainSignals, EndpointRemoval, HeldCallWait, Shutdown, Tasks, spare_time,
-};
+use crate::app::shutdown::{DrainSignals, Shutdown, ShutdownPeers, ShutdownTimes, Tasks};
 use crate::app::source::FunctionSource;
 
 /// A gateway that is ready to run.
@@ -182,10 +180,9 @@ impl App {
             Err(failure) => {
                 // The process is restarted on the same volume, so its backlog is not at risk.
                 shutdown.backlog = None;
-                // The failed worker may be the one that follows the EndpointSlices.
-                shutdown.endpoint_removal = None;
-                // Or it may be one that a wake needs.
-                shutdown.held_call_wait = None;
+                // The calls in flight may need the worker that has failed.
+                shutdown.times.grace_period = None;
+                shutdown.peers = None;
                 // The first failure is the one to report.
                 let _ = shutdown.run(&failure.to_string(), tasks).await;
                 Err(failure)
@@ -228,11 +225,21 @@ impl Foundation {
         let instruments = telemetry.metrics.instruments();
 
         let wake = source.wake.clone();
+        let readiness = Readiness::default();
         // The peer port is bound first, since the store replicates through it.
         let peer_services = source
             .peers
             .as_ref()
-            .map(|peers| PeerServices::bind(&config, peers, registry, &instruments, wake.clone()))
+            .map(|peers| {
+                PeerServices::bind(
+                    &config,
+                    peers,
+                    registry,
+                    &instruments,
+                    &readiness,
+                    wake.clone(),
+                )
+            })
             .transpose()?;
         let storage = open_store(&config, registry, peer_services.as_ref(), &instruments).await?;
 
@@ -254,7 +261,7 @@ impl Foundation {
 
         Ok(Self {
             tokens: RoleTokens::load(&config, source.admin_token.clone()),
-            readiness: Readiness::default(),
+            readiness,
             config,
             source,
             telemetry,
@@ -272,12 +279,8 @@ impl Foundation {
     }
 
     fn backlog(&self) -> Option<StoreBacklog> {
-        Some(StoreBacklog::new(
-            &self.config,
-            self.source.grace_period,
-            self.store()?,
-            &self.source.registry,
-        ))
+        let registry = &self.source.registry;
+        Some(StoreBacklog::new(&self.config, self.store()?, registry))
     }
 
     fn leadership(&self) -> Leadership {
@@ -432,7 +435,7 @@ impl Foundation {
             proxy_warnings: ProxyWarnings::new(Arc::clone(&source.orchestrator)),
             stats: TrafficStats::register(instruments, &source.registry),
             tracer: self.telemetry.tracer.clone(),
-            shutdown: ShutdownFlag::default(),
+            shutdown: ShutdownState::default(),
         };
         let handlers = Handlers {
             api,
@@ -454,9 +457,10 @@ impl Foundation {
         // These borrow all of `self`, whose fields are moved into the workers below.
         let backlog = self.backlog();
         let store = self.store();
-        let held_call_wait = self.peer_services.as_ref().map(|services| HeldCallWait {
-            peers: services.membership(),
-            timeout: spare_time(&self.config, self.source.grace_period),
+        let peers = self.peer_services.as_ref().map(|services| ShutdownPeers {
+            own_name: self.config.pod_name.as_str().into(),
+            membership: services.membership(),
+            desired: services.desired(),
         });
 
         self.spawn_observers(tasks, signals);
@@ -483,22 +487,23 @@ impl Foundation {
                 delivery_senders,
                 readiness: self.readiness.clone(),
                 blocker: self.readiness.block(readiness::BLOCKER),
-                traffic_drain: signals.traffic.named("queue"),
+                leaving: signals.leaving.named("queue"),
                 shutdown: signals.control.named("queue"),
             };
             tasks.spawn_on_raft_thread("queue", storage.run(context));
         }
 
-        let removal = EndpointRemoval::new(&self.config, source.grace_period, source.is_endpoint);
         Shutdown {
             gateway: Arc::clone(gateway),
             readiness: self.readiness,
             telemetry: self.telemetry,
             backlog,
-            endpoint_removal: Some(removal),
-            held_call_wait,
-            delay: self.config.drain_delay,
-            timeout: self.config.drain_timeout,
+            peers,
+            times: ShutdownTimes {
+                delay: self.config.drain_delay,
+                timeout: self.config.drain_timeout,
+                grace_period: source.grace_period,
+            },
         }
     }
 

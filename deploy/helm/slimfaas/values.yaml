@@ -170,8 +170,8 @@ resources:
   requests: {cpu: 100m, memory: 76Mi}
   limits: {memory: 512Mi}
 
-# Covers the drain's delay (5 seconds) and timeout (30), and the end of the store (30). The rest is for the removal from
-# EndpointSlices, and for held calls whose wake waits for a node. An idle gateway ends within seconds.
+# A stopping gateway finishes its calls, so this must be a minute longer than the longest one. An idle gateway ends after about
+# 20 seconds (docs/reference/kubernetes.md#stopping-a-gateway).
 terminationGracePeriodSeconds: 300
 
 # Lets only one gateway be evicted at a time.

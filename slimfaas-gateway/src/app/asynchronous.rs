@@ -111,8 +111,8 @@ pub(super) struct QueueContext {
     pub(super) readiness: Readiness,
     /// Keeps the gateway unready until the store's readiness is first decided.
     pub(super) blocker: ReadinessBlocker,
-    /// The end of the traffic, after which peers get the new deliveries.
-    pub(super) traffic_drain: drain::Watch,
+    /// The start of the shutdown, from which peers get the new deliveries.
+    pub(super) leaving: drain::Watch,
     pub(super) shutdown: drain::Watch,
 }
 
@@ -233,7 +233,7 @@ impl QueueStorage {
             cores: context.delivery_senders,
             stats: self.stats,
         });
-        let delivering = worker.run(self.effects, context.traffic_drain, context.shutdown);
+        let delivering = worker.run(self.effects, context.leaving, context.shutdown);
         supervise_during(&mut tasks, delivering).await;
 
         // 3. Hand over the bodies that the remaining nodes lack.

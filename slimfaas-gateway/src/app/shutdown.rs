@@ -1,25 +1,32 @@
 //! The tasks of a running gateway, and the order in which they stop. Each step has a deadline, and
 //! stops only what no earlier step needs.
+//!
+//! A stopping gateway first *leaves*: it fails its readiness probe and takes no more queued requests,
+//! but serves whatever still arrives. [`ShutdownTimes::may_close`] decides when it closes its ports.
+//! The *drain* then gives the remaining requests one timeout.
 
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
-use slimfaas_config::Config;
 use slimfaas_dispatch::backlog::StoreBacklog;
-use slimfaas_model::net::peer::Peer;
-use slimfaas_platform::clock::{self, Instant};
+use slimfaas_model::net::peer::{DesiredNodes, Peer};
+use slimfaas_platform::clock::{self, Instant, Tick};
 use slimfaas_platform::drain;
 use slimfaas_platform::readiness::{Readiness, ReadinessBlocker};
 use slimfaas_platform::workers::{RuntimeThread, Workers};
 use slimfaas_proxy::Gateway;
-use slimfaas_registry::Registry;
 use slimfaas_telemetry::Telemetry;
 use tokio::sync::watch;
 
-/// Part of the grace period that is kept for handing over body files and stopping the store.
+/// Part of the grace period that is kept for handing over body files and stopping the store. A
+/// short grace period keeps a third instead.
 const STORE_MARGIN: Duration = Duration::from_secs(30);
+
+/// Time without a new call that is enough while no peer is ready. This gateway's replacement cannot
+/// start before it has ended, so the calls in flight get only the drain timeout then.
+const DELAY_WITHOUT_PEER: Duration = Duration::from_secs(5);
 
 /// Shutdown timeout for workers to hand over body files, leave the cluster, and stop local
 /// processes.
@@ -31,11 +38,14 @@ const CORES_END: Duration = Duration::from_secs(2);
 /// Drain timeout for in-flight RPCs between peers.
 const PEERS_DRAIN: Duration = Duration::from_secs(2);
 
-/// Interval at which the shutdown checks whether calls are still held.
-const HELD_CALLS_POLL: Duration = Duration::from_millis(250);
+/// Interval at which a stopping gateway checks its calls and its peers.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The signals that end the three groups of [`Tasks`], in the order in which they fire.
+/// The signals of the shutdown, in the order in which they fire. The last three end the groups of
+/// [`Tasks`].
 pub(super) struct DrainSignals {
+    /// Other gateways take the new work from now on.
+    pub(super) leaving: drain::Watch,
     pub(super) traffic: drain::Watch,
     pub(super) control: drain::Watch,
     pub(super) peers: drain::Watch,
@@ -50,6 +60,7 @@ pub(super) struct Tasks {
     /// choose.
     pub(super) raft_thread: RuntimeThread,
     trigger_thread: RuntimeThread,
+    leaving: drain::Trigger,
     traffic_drain: drain::Trigger,
     control_drain: drain::Trigger,
     peers_drain: drain::Trigger,
@@ -58,10 +69,12 @@ pub(super) struct Tasks {
 impl Tasks {
     /// Starts the threads, without any tasks yet.
     pub(super) async fn start() -> io::Result<(Self, DrainSignals)> {
+        let (leaving_trigger, leaving) = drain::channel();
         let (traffic_drain, traffic) = drain::channel();
         let (control_drain, control) = drain::channel();
         let (peers_drain, peers) = drain::channel();
         let signals = DrainSignals {
+            leaving,
             traffic,
             control,
             peers,
@@ -73,6 +86,7 @@ impl Tasks {
             peers: Workers::default(),
             raft_thread: RuntimeThread::start("raft").await?,
             trigger_thread: RuntimeThread::start("triggers").await?,
+            leaving: leaving_trigger,
             traffic_drain,
             control_drain,
             peers_drain,
@@ -124,23 +138,21 @@ pub(super) struct Shutdown {
     pub(super) readiness: Readiness,
     pub(super) telemetry: Telemetry,
     pub(super) backlog: Option<StoreBacklog>,
-    pub(super) endpoint_removal: Option<EndpointRemoval>,
-    pub(super) held_call_wait: Option<HeldCallWait>,
-    /// Time for which the gateway still accepts connections once it is neither ready nor an
-    /// endpoint.
-    pub(super) delay: Duration,
-    /// Maximum wait for the requests in flight, and again for the workers.
-    pub(super) timeout: Duration,
+    /// `None` if this gateway cannot have any.
+    pub(super) peers: Option<ShutdownPeers>,
+    pub(super) times: ShutdownTimes,
 }
 
 impl Shutdown {
     /// Stops all tasks. Returns whether requests were aborted.
     pub(super) async fn run(mut self, reason: &str, tasks: Tasks) -> io::Result<bool> {
-        let Self { delay, timeout, .. } = self;
+        let ShutdownTimes { delay, timeout, .. } = self.times;
         tracing::info!(reason, ?delay, ?timeout, "shutting down; draining requests");
-        let _unready = self.announce().await;
+        let signaled_at = clock::now();
+        let _unready = self.leave(signaled_at, tasks.leaving).await;
 
-        let has_aborted = tasks.traffic_drain.drain(timeout).await;
+        let drain_timeout = self.times.cap(timeout, signaled_at.elapsed());
+        let has_aborted = tasks.traffic_drain.drain(drain_timeout).await;
         if has_aborted {
             tracing::warn!("drain timeout exceeded; aborted in-flight requests");
         }
@@ -162,148 +174,280 @@ impl Shutdown {
 
     /// Runs the part of the shutdown during which the gateway still accepts connections.
     /// The borrow is exclusive because `Telemetry` is not `Sync`, and the future must be `Send`.
-    async fn announce(&mut self) -> ReadinessBlocker {
-        let start = clock::now();
+    async fn leave(&mut self, signaled_at: Instant, leaving: drain::Trigger) -> ReadinessBlocker {
+        let times = self.times;
         if let Some(backlog) = &self.backlog {
-            backlog.deliver_last_copy().await;
+            backlog.deliver_last_copy(times.last_copy_limit()).await;
+        }
+        if let Some(peers) = &self.peers {
+            let limit = times.cap(times.delay + times.timeout, signaled_at.elapsed());
+            peers.wait_for_successor(&self.readiness, limit).await;
         }
 
-        // Load balancers must notice the shutdown before connections are refused.
         let unready = self.readiness.block("the process to end");
-        self.gateway.shutdown.set();
-        if let Some(removal) = &mut self.endpoint_removal {
-            removal.wait(start).await;
+        self.gateway.shutdown.begin();
+        let left_at = clock::now();
+        // Dropping the trigger signals its watches without waiting for them.
+        drop(leaving);
+
+        while !times.may_close(self.progress(signaled_at, left_at)) {
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
-        tokio::time::sleep(self.delay).await;
-        if let Some(wait) = &self.held_call_wait {
-            let registry = &self.gateway.registry;
-            wait.run(start, || holds_calls(registry)).await;
-        }
+        let calls_in_flight = self.gateway.shutdown.calls_in_flight();
+        tracing::info!(calls_in_flight, "closing the ports");
 
         // This is logged before the drain, which may last until SIGKILL.
         if let Some(backlog) = &self.backlog {
             backlog.log().await;
         }
-
         unready
     }
+
+    fn progress(&self, signaled_at: Instant, left_at: Instant) -> LeavingProgress {
+        let state = &self.gateway.shutdown;
+        LeavingProgress {
+            since_signal: signaled_at.elapsed(),
+            since_leaving: left_at.elapsed(),
+            since_arrival: state.last_arrival().until(Tick::of(clock::now())),
+            calls_in_flight: state.calls_in_flight(),
+            lacks_ready_peer: self.peers.as_ref().is_some_and(|peers| !peers.has_ready()),
+        }
+    }
 }
 
-/// Returns the part of the `grace_period` that the drain and the end of the store leave over.
-pub(super) fn spare_time(config: &Config, grace_period: Option<Duration>) -> Duration {
-    let reserved = config.drain_delay + config.drain_timeout + STORE_MARGIN;
-    grace_period.unwrap_or_default().saturating_sub(reserved)
-}
-
-fn holds_calls(registry: &Registry) -> bool {
-    let view = registry.view();
-    view.iter()
-        .any(|function| function.live.calls.waiting.get() > 0)
-}
-
-/// The wait until the calls that this gateway holds have a pod. A wake that needs a new node takes
-/// longer than the drain timeout, and no peer can take over a connection.
-pub(super) struct HeldCallWait {
-    pub(super) peers: watch::Receiver<Arc<[Peer]>>,
-    /// Maximum wait, from the start of the shutdown.
+/// The settings that limit the steps of a shutdown.
+#[derive(Clone, Copy)]
+pub(super) struct ShutdownTimes {
+    /// Time without a new call after which proxies are taken to have removed this gateway.
+    pub(super) delay: Duration,
+    /// Maximum wait for the requests in flight once the ports are closed, and again for the workers.
     pub(super) timeout: Duration,
+    /// Time from SIGTERM to SIGKILL. Without one, the ports close after the delay.
+    pub(super) grace_period: Option<Duration>,
 }
 
-impl HeldCallWait {
-    /// Waits only while a peer is ready. This gateway's replacement cannot start meanwhile, so one
-    /// tenant's slow wake would otherwise leave all tenants without a gateway.
-    async fn run(&self, start: Instant, is_holding: impl Fn() -> bool) {
-        while is_holding() && self.has_ready_peer() && clock::now() < start + self.timeout {
-            tokio::time::sleep(HELD_CALLS_POLL).await;
+/// The state of a gateway that is leaving.
+#[derive(Clone, Copy)]
+struct LeavingProgress {
+    since_signal: Duration,
+    since_leaving: Duration,
+    /// Time since the last call has arrived; at most `since_leaving`.
+    since_arrival: Duration,
+    calls_in_flight: u64,
+    lacks_ready_peer: bool,
+}
+
+impl ShutdownTimes {
+    /// Decides whether the gateway closes its ports: once it has no call in flight and none has
+    /// arrived for the delay, or once the grace period leaves only the drain timeout.
+    fn may_close(self, progress: LeavingProgress) -> bool {
+        let Some(traffic_limit) = self.traffic_limit() else {
+            return progress.since_leaving >= self.delay;
+        };
+
+        // Even in a short grace period, the last calls get some time.
+        let drain_time = self.timeout.min(traffic_limit / 4);
+        if progress.since_signal + drain_time >= traffic_limit {
+            return true;
+        }
+        if progress.lacks_ready_peer {
+            return progress.since_arrival >= DELAY_WITHOUT_PEER
+                || progress.since_leaving >= self.delay;
+        }
+        progress.calls_in_flight == 0 && progress.since_arrival >= self.delay
+    }
+
+    /// Returns the time after the signal at which all requests must have ended.
+    fn traffic_limit(self) -> Option<Duration> {
+        let grace_period = self.grace_period?;
+        Some(grace_period - STORE_MARGIN.min(grace_period / 3))
+    }
+
+    /// Returns the time for delivering the last copy of the queue, which precedes all other steps.
+    fn last_copy_limit(self) -> Duration {
+        let Some(traffic_limit) = self.traffic_limit() else {
+            return self.timeout;
+        };
+        traffic_limit - (self.delay + self.timeout).min(traffic_limit / 2)
+    }
+
+    /// Shortens a wait that begins `since_signal`, so that it ends within the traffic limit.
+    fn cap(self, wait: Duration, since_signal: Duration) -> Duration {
+        match self.traffic_limit() {
+            Some(limit) => wait.min(limit.saturating_sub(since_signal)),
+            None => wait,
+        }
+    }
+}
+
+/// The other gateways, which take this one's calls.
+pub(super) struct ShutdownPeers {
+    pub(super) own_name: Arc<str>,
+    pub(super) membership: watch::Receiver<Arc<[Peer]>>,
+    pub(super) desired: watch::Receiver<DesiredNodes>,
+}
+
+impl ShutdownPeers {
+    fn has_ready(&self) -> bool {
+        self.membership.borrow().iter().any(|peer| peer.ready)
+    }
+
+    /// Keeps the last gateway serving until a peer is ready, for at most `limit`. Kubernetes sends
+    /// calls to a terminating pod while it passes its probe and no other pod is ready (KEP-1669).
+    async fn wait_for_successor(&self, readiness: &Readiness, limit: Duration) {
+        let deadline = clock::now() + limit;
+        while self.expects_successor() && readiness.pending().is_empty() && clock::now() < deadline
+        {
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    fn has_ready_peer(&self) -> bool {
-        self.peers.borrow().iter().any(|peer| peer.ready)
+    /// Only the highest ordinal waits, so gateways that stop together never wait for each other. It
+    /// is also the only one that a rolling update deletes while the others are down.
+    fn expects_successor(&self) -> bool {
+        let desired = self.desired.borrow();
+        let peers = desired.names().filter(|name| **name != self.own_name);
+        let highest_peer = peers.map(|name| ordinal_order(name)).max();
+
+        let is_highest = highest_peer.is_some_and(|peer| peer < ordinal_order(&self.own_name));
+        is_highest && !self.has_ready()
     }
 }
 
-/// The removal of this gateway from the Services of functions. The leader writes an EndpointSlice
-/// for each Service, so the time that it needs grows with their number.
-pub(super) struct EndpointRemoval {
-    is_endpoint: watch::Receiver<bool>,
-    /// The API server may be down, and a tenant can keep its own slices from changing.
-    timeout: Duration,
-}
-
-impl EndpointRemoval {
-    /// Gives the removal the [`spare_time`], up to the drain timeout.
-    pub(super) fn new(
-        config: &Config,
-        grace_period: Option<Duration>,
-        is_endpoint: watch::Receiver<bool>,
-    ) -> Self {
-        Self {
-            is_endpoint,
-            timeout: spare_time(config, grace_period).min(config.drain_timeout),
-        }
-    }
-
-    /// Waits for the removal. The timeout counts from the `start` of the shutdown.
-    async fn wait(&mut self, start: Instant) {
-        let deadline = start + self.timeout;
-        let removal = self.is_endpoint.wait_for(|is_endpoint| !is_endpoint);
-
-        if tokio::time::timeout_at(deadline, removal).await.is_err() {
-            tracing::warn!(
-                timeout = ?self.timeout,
-                "timed out waiting for the removal from EndpointSlices; calls to Services may \
-                 fail (check the leader's log and terminationGracePeriodSeconds)"
-            );
-        }
-    }
+/// Returns a key that sorts `slimfaas-9` before `slimfaas-10`.
+fn ordinal_order(name: &str) -> (usize, &str) {
+    (name.len(), name)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Returns the seconds for which a gateway waits if it is never removed.
-    async fn longest_wait(grace_seconds: Option<u64>) -> u64 {
-        let config = Config {
-            drain_delay: Duration::from_secs(5),
-            drain_timeout: Duration::from_secs(30),
-            ..Config::default()
-        };
-        let grace_period = grace_seconds.map(Duration::from_secs);
-        let (_orchestrator, is_endpoint) = watch::channel(true);
-        let mut removal = EndpointRemoval::new(&config, grace_period, is_endpoint);
-
-        let start = clock::now();
-        removal.wait(start).await;
-        (clock::now() - start).as_secs()
+    /// The traffic of a stopping gateway, in seconds after the signal.
+    #[derive(Clone, Copy)]
+    struct Traffic {
+        last_arrival: u64,
+        last_end: u64,
+        peer_ready_until: u64,
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn the_endpoint_removal_takes_no_time_from_later_steps() {
-        assert_eq!(longest_wait(Some(75)).await, 10);
-        assert_eq!(longest_wait(Some(3600)).await, 30);
-        assert_eq!(longest_wait(Some(30)).await, 0);
-        assert_eq!(longest_wait(None).await, 0);
-    }
+    const IDLE: Traffic = Traffic {
+        last_arrival: 0,
+        last_end: 0,
+        peer_ready_until: u64::MAX,
+    };
 
-    #[tokio::test(start_paused = true)]
-    async fn held_calls_delay_the_shutdown_only_while_a_peer_is_ready() {
-        for (ready, wake_secs, expected) in [(true, 150, 150), (true, 600, 235), (false, 150, 0)] {
-            let peer = Peer {
-                name: "slimfaas-1".into(),
-                address: ([10, 0, 0, 1], 3262).into(),
-                ready,
-            };
-            let (_orchestrator, peers) = watch::channel(Arc::<[Peer]>::from([peer]));
-            let timeout = Duration::from_secs(235);
-            let wait = HeldCallWait { peers, timeout };
-
-            let start = clock::now();
-            let wake_end = start + Duration::from_secs(wake_secs);
-            wait.run(start, || clock::now() < wake_end).await;
-
-            assert_eq!((clock::now() - start).as_secs(), expected);
+    fn calls(last_arrival: u64, last_end: u64) -> Traffic {
+        Traffic {
+            last_arrival,
+            last_end,
+            ..IDLE
         }
+    }
+
+    /// Checks the seconds at which the ports close, and at which the last requests are aborted.
+    #[track_caller]
+    fn check(grace_secs: Option<u64>, traffic: Traffic, expected: [u64; 2]) {
+        let times = ShutdownTimes {
+            delay: Duration::from_secs(20),
+            timeout: Duration::from_secs(30),
+            grace_period: grace_secs.map(Duration::from_secs),
+        };
+        let progress_at = |now: u64| LeavingProgress {
+            since_signal: Duration::from_secs(now),
+            since_leaving: Duration::from_secs(now),
+            since_arrival: Duration::from_secs(now.saturating_sub(traffic.last_arrival)),
+            calls_in_flight: u64::from(now < traffic.last_end),
+            lacks_ready_peer: now >= traffic.peer_ready_until,
+        };
+
+        let closes_at = (0..3600).find(|&now| times.may_close(progress_at(now)));
+        let closes_at = closes_at.expect("the ports close");
+        let drain = times.cap(times.timeout, Duration::from_secs(closes_at));
+
+        assert_eq!([closes_at, closes_at + drain.as_secs()], expected);
+    }
+
+    #[test]
+    fn closes_once_calls_have_ended_and_none_has_arrived_for_the_delay() {
+        check(Some(300), IDLE, [20, 50]);
+        check(Some(300), calls(15, 16), [35, 65]);
+        check(Some(300), calls(90, 91), [110, 140]);
+        check(Some(300), calls(15, 135), [135, 165]);
+    }
+
+    #[test]
+    fn leaves_time_for_the_store_despite_endless_calls() {
+        let endless = calls(u64::MAX, u64::MAX);
+
+        check(Some(300), endless, [240, 270]);
+        check(Some(60), endless, [30, 40]);
+        check(Some(30), endless, [15, 20]);
+        check(Some(3), endless, [2, 2]);
+    }
+
+    #[test]
+    fn keeps_the_short_limit_without_a_ready_peer_or_a_grace_period() {
+        let busy = calls(200, 200);
+        let alone_from = |peer_ready_until| Traffic {
+            peer_ready_until,
+            ..busy
+        };
+
+        check(
+            Some(300),
+            Traffic {
+                last_arrival: 3,
+                ..alone_from(0)
+            },
+            [8, 38],
+        );
+        check(Some(300), alone_from(0), [20, 50]);
+        check(Some(300), alone_from(60), [60, 90]);
+        check(None, busy, [20, 50]);
+    }
+
+    fn peer(is_ready: bool) -> Arc<[Peer]> {
+        Arc::from([Peer {
+            name: "peer".into(),
+            address: ([10, 0, 0, 1], 3262).into(),
+            ready: is_ready,
+        }])
+    }
+
+    /// Returns the seconds for which a gateway waits if a peer gets ready after `ready_secs`.
+    async fn wait_secs(own_name: &str, desired: &[&str], ready_secs: u64) -> u64 {
+        let (orchestrator, membership) = watch::channel(peer(false));
+        let desired = DesiredNodes::named(desired.iter().map(|&name| name.into()));
+        let peers = ShutdownPeers {
+            own_name: own_name.into(),
+            membership,
+            desired: watch::Sender::new(desired).subscribe(),
+        };
+        let peer_starts = async {
+            tokio::time::sleep(Duration::from_secs(ready_secs)).await;
+            orchestrator.send_replace(peer(true));
+            std::future::pending().await
+        };
+
+        let began = clock::now();
+        let readiness = Readiness::default();
+        tokio::select! {
+            () = peer_starts => {}
+            () = peers.wait_for_successor(&readiness, Duration::from_secs(50)) => {}
+        }
+        began.elapsed().as_secs()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_the_highest_ordinal_serves_until_a_peer_is_ready() {
+        assert_eq!(wait_secs("g-1", &["g-0", "g-1"], 12).await, 12);
+        assert_eq!(wait_secs("g-1", &["g-0", "g-1"], 600).await, 50);
+        assert_eq!(wait_secs("g-10", &["g-9", "g-10"], 12).await, 12);
+
+        assert_eq!(wait_secs("g-0", &["g-0", "g-1"], 12).await, 0);
+        assert_eq!(wait_secs("g-0", &["g-0"], 12).await, 0);
+        // The gateways are scaled to zero or uninstalled.
+        assert_eq!(wait_secs("g-1", &[], 12).await, 0);
     }
 }

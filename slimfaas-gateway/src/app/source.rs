@@ -51,8 +51,6 @@ pub struct FunctionSource {
     pub(crate) admin_token: Option<watch::Receiver<Arc<String>>>,
     /// Time from SIGTERM to SIGKILL, if known.
     pub(crate) grace_period: Option<Duration>,
-    /// Whether this gateway is an endpoint of any function's Service.
-    pub(crate) is_endpoint: watch::Receiver<bool>,
     /// Runs until the signal, then stops what the orchestrator started. The process is not ready
     /// until the functions are known.
     pub worker: OrchestratorWorker,
@@ -133,7 +131,6 @@ fn local_gateways(
             store_record: None,
             admin_token: None,
             grace_period: None,
-            is_endpoint: always(false),
             worker: Box::new(move |_readiness, end| Box::pin(run_local(node, running, end))),
             orchestrator: Arc::<LocalOrchestrator>::clone(orchestrator),
         };
@@ -197,6 +194,7 @@ fn local_peers(node: usize, configs: &[Config], keys: &KeySource) -> PeerDiscove
         membership: always(others.collect()),
         desired_nodes: always(DesiredNodes::default()),
         is_membership_known: always(true),
+        is_view_stale: always(false),
         sees_all_calls: always(true),
         lists_only_running: false,
         shares_registry: true,
@@ -231,7 +229,6 @@ pub fn fixed(text: &str, config: &Config) -> Result<(FunctionSource, Vec<Problem
         store_record: None,
         admin_token: None,
         grace_period: None,
-        is_endpoint: always(false),
         worker: Box::new(|_readiness, end| Box::pin(resolve_peers(nodes, end))),
     };
     Ok((source, functions.warnings))
@@ -258,6 +255,7 @@ fn fixed_peers(config: &Config, peer_source: &FixedPeers) -> Option<PeerDiscover
         membership: peer_source.peers(),
         desired_nodes: always(DesiredNodes::named(node_names)),
         is_membership_known: always(true),
+        is_view_stale: always(false),
         sees_all_calls: always(false),
         lists_only_running: false,
         shares_registry: false,

@@ -26,7 +26,7 @@ const TEST: &str = "node-loss";
 const GATEWAY_REPLICAS: u32 = 2;
 const SLICES: &str = "endpointslice.kubernetes.io/managed-by=slimfaas";
 /// Longer than the drain's delay and timeout together.
-const SLOW_START_MS: u32 = 50_000;
+const SLOW_START_MS: u32 = 60_000;
 const RECOVERY_MAX: Duration = Duration::from_secs(60);
 
 #[test]

@@ -219,7 +219,7 @@ pub(super) fn accepted_id(answer: &Answer) -> Result<String> {
 }
 
 /// Returns this machine's address on the route to the nodes, with port 0.
-fn address_for_pods(fixture: &Fixture) -> Result<SocketAddr> {
+pub(super) fn address_for_pods(fixture: &Fixture) -> Result<SocketAddr> {
     let nodes = fixture.cluster.nodes()?;
     let node = nodes["items"][0]["status"]["addresses"][0]["address"]
         .as_str()

@@ -1,23 +1,31 @@
-//! A gateway that stops while the Service of a function still leads to it.
+//! Gateways that stop, or that lose the API server, beside peers that go on.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use slimfaas_tests::http1;
+use serde_json::{Value, json};
+use slimfaas_tests::backend::{Backend, Reply, keep, ok};
+use slimfaas_tests::http1::{self, Connection, status_of};
+use slimfaas_tests::manifests::Renderer;
+use slimfaas_tests::report;
 
+use super::agents::cluster_cgroup;
 use super::cluster::{ClusterAccess, TIMEOUT, wait};
 use super::fixture::Fixture;
 use super::functions::Workload;
-use super::release::GATEWAYS;
+use super::pods::PodInfo;
+use super::release::{GATEWAYS, address_for_pods};
 
-/// Three times the default drain delay.
-const SLICE_LAG: Duration = Duration::from_secs(15);
+const GATEWAY_PORT: u16 = 5000;
 
-/// The gateway may wait for longer than [`TIMEOUT`], so only the change of its slice can end it.
-const VALUES: &str = "ignoreAgent=true,services.enabled=true,terminationGracePeriodSeconds=3600,\
-    extraEnv[0].name=SlimFaas__DrainTimeoutSeconds,extraEnv[0].value=1000.0";
+/// Two gateways without a store, to which the Services of functions may lead.
+const TWO_GATEWAYS: &str = "ignoreAgent=true,services.enabled=true,persistence.enabled=false";
 
+/// A Service that always leads to the gateways.
 const SERVICE: &str = "\
 apiVersion: v1
 kind: Service
@@ -26,28 +34,277 @@ spec: {ports: [{port: 80}]}
 ";
 
 #[test]
-fn a_stopping_gateway_serves_until_no_slice_lists_it() -> Result<()> {
-    let Some(fixture) = Fixture::empty("shutdown", ClusterAccess::Shared)? else {
+fn an_upgrade_waits_neither_for_streams_nor_for_monitors() -> Result<()> {
+    let Some(fixture) = Fixture::empty("streams", ClusterAccess::Shared)? else {
         return Ok(());
     };
-    let fixture = fixture.with_chart(1, VALUES)?;
+    let (fixture, function) = with_scripted_function(fixture, "")?;
+
+    let mut streams = Vec::new();
+    for ordinal in 0..3 {
+        let address = gateway(&fixture, ordinal)?.at(GATEWAY_PORT);
+        let upgrade = "Connection: upgrade\r\nUpgrade: websocket\r\n";
+        streams.push(open_stream(address, "/socket", upgrade, 101)?);
+        streams.push(open_stream(address, "/events", "", 200)?);
+    }
+
+    // Helm fails unless all three gateways are replaced within its five minutes.
+    let began = Instant::now();
+    let namespace = &fixture.namespace;
+    let arguments = ["upgrade", "slimfaas", "--wait", "--namespace", namespace];
+    let values = format!(
+        "image.tag=dev,replicas=3,podAnnotations.revision=two,{}",
+        values_for(&function)
+    );
+    let poll_monitored_path = || {
+        for ordinal in 0..3 {
+            // A gateway that is being replaced does not answer.
+            let _ = gateway(&fixture, ordinal)
+                .and_then(|pod| http1::get(pod.at(GATEWAY_PORT), "/function/app/health"));
+        }
+        Ok(())
+    };
+    while_repeating(poll_monitored_path, || {
+        Renderer::find()?.helm(&arguments, &[&values])
+    })?;
+
+    report::line(format_args!("the upgrade took {:.0?}", began.elapsed()));
+    Ok(())
+}
+
+#[test]
+fn a_gateway_stops_when_it_is_idle_and_in_time_despite_a_hostile_client() -> Result<()> {
+    const GRACE_PERIOD: Duration = Duration::from_secs(120);
+
+    let Some(fixture) = Fixture::empty("stops", ClusterAccess::Shared)? else {
+        return Ok(());
+    };
+    let grace_period = format!(",terminationGracePeriodSeconds={}", GRACE_PERIOD.as_secs());
+    let (fixture, _function) = with_scripted_function(fixture, &grace_period)?;
+
+    // Only a gateway that is not idle waits until its time is up, which takes over a minute.
+    let idle_time = time_to_stop(&fixture, 2)?;
+    ensure!(idle_time < Duration::from_secs(60), "{idle_time:?}");
+    fixture.wait_ready("slimfaas", 3)?;
+
+    let address = gateway(&fixture, 1)?.at(GATEWAY_PORT);
+    let _endless_download = open_stream(address, "/endless", "", 200)?;
+    let keep_calling = || {
+        let _ = http1::get(address, "/function/app/hello");
+        Ok(())
+    };
+    let hostile_time = while_repeating(keep_calling, || time_to_stop(&fixture, 1))?;
+    report::line(format_args!(
+        "idle: {idle_time:.1?}, hostile: {hostile_time:.1?}"
+    ));
+
+    // The kubelet would have killed it at the end of the grace period.
+    let expected = Duration::from_secs(60)..GRACE_PERIOD;
+    ensure!(expected.contains(&hostile_time), "{hostile_time:?}");
+    Ok(())
+}
+
+#[test]
+fn a_stopping_gateway_is_a_terminating_endpoint_and_finishes_its_calls() -> Result<()> {
+    let Some(fixture) = Fixture::empty("terminating", ClusterAccess::Shared)? else {
+        return Ok(());
+    };
+    let fixture = fixture.with_chart(2, TWO_GATEWAYS)?;
+    let service = deploy_function(&fixture)?;
+    let stopping = gateway(&fixture, 1)?;
+
+    let mut long_call = Connection::open_within(stopping.at(GATEWAY_PORT), TIMEOUT)?;
+    long_call.send("GET /function/app/slow?ms=70000 HTTP/1.1\r\nHost: h\r\n\r\n")?;
+
+    let terminating = json!({"ready": false, "serving": false, "terminating": true});
+    while_repeating(
+        || call(service),
+        || {
+            fixture.kubectl(&["delete", "pod/slimfaas-1", "--wait=false"])?;
+            wait_for_conditions(&fixture, stopping.address, &terminating)?;
+
+            let answer = long_call.answer()?;
+            ensure!(answer.status == 200, "{}", answer.head);
+            wait_for_conditions(&fixture, stopping.address, &Value::Null)
+        },
+    )
+    .with_context(|| fixture.gateway_logs())
+}
+
+#[test]
+fn the_last_of_two_gateways_serves_through_an_update_during_an_eviction() -> Result<()> {
+    let Some(fixture) = Fixture::empty("both-stop", ClusterAccess::Shared)? else {
+        return Ok(());
+    };
+    let fixture = fixture.with_chart(2, TWO_GATEWAYS)?;
     let service = deploy_function(&fixture)?;
 
-    let calls = deny_slice_updates(&fixture).and_then(|()| call_during_shutdown(&fixture, service));
+    let call_both_services = || {
+        call(service)?;
+        let answer = fixture.call("/function/app/hello/you")?;
+        ensure!(answer.status == 200, "{}", answer.head);
+        Ok(())
+    };
+    while_repeating(call_both_services, || {
+        fixture.kubectl(&["delete", "pod/slimfaas-0", "--wait=false"])?;
+        fixture.kubectl(&["rollout", "restart", "statefulset/slimfaas"])?;
+        fixture.wait_ready("slimfaas", 2)
+    })
+    .with_context(|| fixture.gateway_logs())
+}
+
+#[test]
+fn a_gateway_without_the_api_server_leaves_the_services_unless_it_is_the_last() -> Result<()> {
+    let Some(cgroup) = cluster_cgroup("stale") else {
+        return Ok(());
+    };
+    let Some(fixture) = Fixture::empty("stale", ClusterAccess::Shared)? else {
+        return Ok(());
+    };
+    let fixture = fixture.with_chart(2, TWO_GATEWAYS)?;
+    let service = deploy_function(&fixture)?;
+    let pods = [gateway(&fixture, 0)?, gateway(&fixture, 1)?];
+    let filter = |pod: &PodInfo, rules: &str| {
+        let (_, network) = pod.container(&cgroup)?;
+        let mut nft = Command::new("nsenter");
+        nft.arg(format!("--net={}", network.display()));
+        let output = nft.args(["nft", rules]).output()?;
+        ensure!(output.status.success(), "{output:?}");
+        Ok(())
+    };
+    let wait_for_probe = |pod: &PodInfo, status: u16| {
+        wait(&format!("/ready gives {status}"), TIMEOUT, || {
+            let answer = http1::get(pod.at(GATEWAY_PORT), "/ready")?;
+            Ok((answer.status == status).then_some(()))
+        })
+    };
+    let cut_off = "table inet test { chain out { type filter hook output priority 0; tcp dport 443 drop; }; }";
+
+    // The first gateway is the leader, so the other has to take over before it can remove it.
+    filter(&pods[0], cut_off)?;
+    wait_for_conditions(&fixture, pods[0].address, &Value::Null)?;
+    let reason = http1::get(pods[0].at(GATEWAY_PORT), "/ready")?.text();
+    ensure!(reason.contains("waiting for the API server"), "{reason}");
+
+    // Only a gateway with a current view finds the new pod.
+    fixture.kubectl(&["delete", "pods", "--selector=app=app"])?;
+    for _ in 0..10 {
+        call(service)?;
+        let answer = fixture.call("/function/app/hello/you")?;
+        ensure!(answer.status == 200, "{}", answer.head);
+    }
+
+    filter(&pods[1], cut_off)?;
+    wait_for_probe(&pods[0], 200)?;
+    wait_for_probe(&pods[1], 200)?;
+
+    filter(&pods[0], "delete table inet test")?;
+    wait_for_probe(&pods[1], 503)?;
+    filter(&pods[1], "delete table inet test")?;
+    wait_for_probe(&pods[1], 200)
+}
+
+/// Installs three gateways whose function `app` is answered by this process.
+fn with_scripted_function(fixture: Fixture, more_values: &str) -> Result<(Fixture, Backend)> {
+    let function = Backend::start_at(address_for_pods(&fixture)?, |request| {
+        respond(request.target())
+    })?;
+    let workload = Workload {
+        name: "app",
+        replicas: 1,
+        annotations: &[
+            super::functions::FUNCTION,
+            ("SlimFaas/ReplicasMin", "1"),
+            ("SlimFaas/NoWake", "Path:/health"),
+        ],
+        ..Workload::default()
+    };
+    fixture.apply(&workload.yaml())?;
+
+    let fixture = fixture.with_chart(3, &(values_for(&function) + more_values))?;
+    fixture.wait_known("app")?;
+    Ok((fixture, function))
+}
+
+fn values_for(function: &Backend) -> String {
+    format!(
+        "ignoreAgent=true,extraEnv[0].name=SlimFaas__BaseFunctionUrl,extraEnv[0].value=http://{}",
+        function.address
+    )
+}
+
+/// Responses without an end stay open until their client leaves.
+fn respond(target: &str) -> Reply {
+    match target {
+        "/socket" => keep("HTTP/1.1 101 OK\r\nconnection: upgrade\r\nupgrade: websocket\r\n\r\n"),
+        "/events" => keep("HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\n\r\n:\n\n"),
+        "/endless" => keep("HTTP/1.1 200 OK\r\ncontent-length: 1000\r\n\r\nx"),
+        _ => ok("done"),
+    }
+}
+
+fn open_stream(address: SocketAddr, path: &str, headers: &str, status: u16) -> Result<Connection> {
+    let mut connection = Connection::open_within(address, TIMEOUT)?;
+    connection.send(format!(
+        "GET /function/app{path} HTTP/1.1\r\nHost: h\r\n{headers}\r\n"
+    ))?;
+
+    let head = connection.head()?;
+    ensure!(status_of(&head)? == status, "{head}");
+    Ok(connection)
+}
+
+/// Returns a gateway's pod, also if it is terminating.
+fn gateway(fixture: &Fixture, ordinal: u32) -> Result<PodInfo> {
+    let mut pod = fixture.get("pod", &format!("slimfaas-{ordinal}"))?;
+    pod["metadata"]["deletionTimestamp"] = Value::Null;
+    PodInfo::of(&pod).context("the gateway has not started")
+}
+
+/// Deletes a gateway, and returns the time until its pod is gone.
+fn time_to_stop(fixture: &Fixture, ordinal: u32) -> Result<Duration> {
+    let uid = gateway(fixture, ordinal)?.uid;
     fixture.kubectl(&[
         "delete",
-        "validatingadmissionpolicybinding,validatingadmissionpolicy",
-        &fixture.namespace,
-        "--ignore-not-found",
+        "pod",
+        &format!("slimfaas-{ordinal}"),
+        "--wait=false",
     ])?;
-    calls.with_context(|| fixture.gateway_logs())?;
 
+    let began = Instant::now();
     wait("the gateway is gone", TIMEOUT, || {
-        Ok(fixture.list("pods", GATEWAYS)?.is_empty().then_some(()))
+        let pods = fixture.list("pods", GATEWAYS)?;
+        let is_gone = pods.iter().all(|pod| pod["metadata"]["uid"] != uid);
+        Ok(is_gone.then(|| began.elapsed()))
     })
 }
 
-/// Deploys a function whose Service always leads to the gateway, and returns the Service's address.
+/// Runs `action`, and meanwhile `repeated` five times a second. Fails if either does.
+fn while_repeating<T>(
+    repeated: impl Fn() -> Result<()> + Sync,
+    action: impl FnOnce() -> Result<T>,
+) -> Result<T> {
+    let is_over = AtomicBool::new(false);
+    let began = Instant::now();
+
+    thread::scope(|scope| {
+        let repeating = scope.spawn(|| {
+            while !is_over.load(Ordering::Relaxed) {
+                repeated()
+                    .with_context(|| format!("a call failed after {:.1?}", began.elapsed()))?;
+                thread::sleep(Duration::from_millis(200));
+            }
+            anyhow::Ok(())
+        });
+
+        let result = action();
+        is_over.store(true, Ordering::Relaxed);
+        repeating.join().expect("the thread returns its errors")?;
+        result
+    })
+}
+
+/// Deploys a function whose Service always leads to the gateways, and returns the Service's address.
 fn deploy_function(fixture: &Fixture) -> Result<SocketAddr> {
     let function = Workload {
         name: "app",
@@ -57,47 +314,27 @@ fn deploy_function(fixture: &Fixture) -> Result<SocketAddr> {
     fixture.apply(&format!("{}{SERVICE}", function.yaml()))?;
 
     let service = fixture.service_address("app", 80)?;
-    wait("the Service works", TIMEOUT, || call(service).map(Some))?;
+    wait("the Service works through each gateway", TIMEOUT, || {
+        (0..10).try_for_each(|_| call(service)).map(Some)
+    })?;
     Ok(service)
 }
 
-/// Keeps the gateway in its slices, as a slow API server would.
-fn deny_slice_updates(fixture: &Fixture) -> Result<()> {
-    let policy = include_str!("deny-slice-updates.yaml");
-    fixture.apply(&policy.replace("${NAMESPACE}", &fixture.namespace))?;
+/// Waits until our slice gives a gateway these conditions. `Null` means that it does not list it.
+fn wait_for_conditions(fixture: &Fixture, gateway: IpAddr, expected: &Value) -> Result<()> {
+    wait(&format!("{gateway} is {expected}"), TIMEOUT, || {
+        let slices = fixture.list(
+            "endpointslices",
+            "endpointslice.kubernetes.io/managed-by=slimfaas",
+        )?;
+        let endpoints = slices.first().context("there is no slice")?["endpoints"].as_array();
 
-    let update = [
-        "annotate",
-        "endpointslices",
-        "--all",
-        "test=true",
-        "--dry-run=server",
-    ];
-    wait("the policy applies", TIMEOUT, || {
-        let error = fixture.kubectl(&update).err().context("it is allowed")?;
-        ensure!(
-            format!("{error:#}").contains("ValidatingAdmissionPolicy"),
-            error
-        );
+        let mut endpoints = endpoints.into_iter().flatten();
+        let endpoint = endpoints.find(|endpoint| endpoint["addresses"][0] == gateway.to_string());
+        let conditions = endpoint.map_or(&Value::Null, |endpoint| &endpoint["conditions"]);
+        ensure!(conditions == expected, "{conditions}");
         Ok(Some(()))
     })
-}
-
-fn call_during_shutdown(fixture: &Fixture, service: SocketAddr) -> Result<()> {
-    fixture.kubectl(&["scale", "statefulset/slimfaas", "--replicas=0"])?;
-    wait("the gateway gets SIGTERM", TIMEOUT, || {
-        Ok(fixture
-            .gateway_logs()
-            .contains("shutting down")
-            .then_some(()))
-    })?;
-
-    let start = Instant::now();
-    while start.elapsed() < SLICE_LAG {
-        call(service).with_context(|| format!("a call failed after {:.1?}", start.elapsed()))?;
-        std::thread::sleep(Duration::from_millis(200));
-    }
-    Ok(())
 }
 
 fn call(service: SocketAddr) -> Result<()> {

@@ -116,10 +116,9 @@ pub struct Config {
     pub peer: PeerConfig,
     /// Settings for OTLP export.
     pub otlp: otlp::Otlp,
-    /// Time for which a stopping gateway still accepts connections, while load balancers remove
-    /// this process.
+    /// Time without a new call after which a stopping gateway closes its ports.
     pub drain_delay: Duration,
-    /// Time after the drain delay until in-flight requests are aborted.
+    /// Time from the closing of the ports until in-flight requests are aborted.
     pub drain_timeout: Duration,
 }
 

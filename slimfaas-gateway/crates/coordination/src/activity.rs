@@ -3,6 +3,9 @@
 //!
 //! The first call after an idle period is reported at once, other changes within 250 ms, and the
 //! full state every 5 seconds.
+//!
+//! Each digest also says whether its sender can serve. A gateway that has lost the API server learns
+//! from that whether it may leave the Services.
 
 mod digest;
 mod local;
@@ -25,6 +28,7 @@ use slimfaas_peer::{
 };
 use slimfaas_platform::clock::{self, Instant, Tick};
 use slimfaas_platform::drain;
+use slimfaas_platform::readiness::Readiness;
 use slimfaas_platform::workers::{self, send_if_changed};
 use slimfaas_registry::Registry;
 use slimfaas_registry::calls::PeerCalls;
@@ -50,6 +54,21 @@ const DIGEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
+/// Interval at which a gateway with a stale view checks whether a peer can take over.
+const STALE_CHECK_PERIOD: Duration = Duration::from_secs(1);
+
+/// The state of this gateway that decides whether it should get calls.
+pub(crate) struct OwnHealth {
+    pub(crate) readiness: Readiness,
+    pub(crate) is_view_stale: watch::Receiver<bool>,
+}
+
+impl OwnHealth {
+    fn can_take_over(&self) -> bool {
+        !*self.is_view_stale.borrow() && self.readiness.pending().is_empty()
+    }
+}
+
 /// The worker that exchanges activity digests with all peers.
 pub(crate) struct Activity {
     state: Arc<ActivityState>,
@@ -70,6 +89,7 @@ impl PeerSilence {
 
 struct ActivityState {
     registry: Arc<Registry>,
+    health: OwnHealth,
     /// Notifies the scaler of a call.
     wake: Box<dyn Fn(&Function) + Send + Sync>,
     stats: Arc<PeerStats>,
@@ -90,10 +110,12 @@ impl Activity {
         network: &PeerNetwork,
         registry: Arc<Registry>,
         membership: watch::Receiver<Arc<[Peer]>>,
+        health: OwnHealth,
         wake: impl Fn(&Function) + Send + Sync + 'static,
     ) -> Self {
         let state = Arc::new(ActivityState {
             registry,
+            health,
             wake: Box::new(wake),
             stats: network.stats(),
             remote: Mutex::default(),
@@ -148,6 +170,7 @@ impl Activity {
             () = state.monitor_peers(membership.clone()) => {}
             () = state.report_to_all(&client, membership, &versions) => {}
             () = state.scan(&versions) => {}
+            () = state.leave_while_stale() => {}
         }
     }
 }
@@ -274,6 +297,31 @@ impl ActivityState {
         self.publish(&mut self.remote.lock(), &changed);
     }
 
+    /// Fails the readiness probe while this gateway's view of the cluster is stale and a peer can
+    /// take over. It would hold calls for pods that it never learns of. If the API server is down for
+    /// all gateways, all stay ready. Never returns.
+    async fn leave_while_stale(&self) {
+        let mut is_view_stale = self.health.is_view_stale.clone();
+        loop {
+            workers::wait_or_pending(&mut is_view_stale, |is_stale| *is_stale).await;
+
+            let mut blocker = None;
+            while *is_view_stale.borrow() {
+                let has_healthy_peer = self.remote.lock().has_healthy_peer(clock::now());
+                if !has_healthy_peer {
+                    blocker = None;
+                } else if blocker.is_none() {
+                    tracing::warn!(
+                        "cannot reach the API server, unlike a peer; reporting this gateway as not \
+                         ready"
+                    );
+                    blocker = Some(self.health.readiness.block("the API server"));
+                }
+                tokio::time::sleep(STALE_CHECK_PERIOD).await;
+            }
+        }
+    }
+
     /// Scans the functions of this gateway for changes and announces each version.
     async fn scan(&self, versions: &watch::Sender<u64>) {
         let first_call = self.registry.first_call();
@@ -395,6 +443,7 @@ impl ActivityState {
                 run: self.run_id,
                 sequence: self.sequence.fetch_add(1, Ordering::Relaxed) + 1,
                 now: Tick::of(clock::now()),
+                can_take_over: self.health.can_take_over(),
                 scope,
                 functions,
             };

@@ -10,13 +10,14 @@ use slimfaas_model::net::peer::{DesiredNodes, Peer};
 use slimfaas_peer::key::KeySource;
 use slimfaas_peer::{BindError, CallKind, PeerNetwork, PeerNetworkOptions};
 use slimfaas_platform::metrics::Instruments;
+use slimfaas_platform::readiness::Readiness;
 use slimfaas_platform::{drain, workers};
 use slimfaas_registry::Registry;
 use slimfaas_registry::view::Function;
 use slimfaas_scaler::{CordonPeers, Leadership, WakeHandle};
 use tokio::sync::watch;
 
-use crate::activity::{Activity, PeerSilence};
+use crate::activity::{Activity, OwnHealth, PeerSilence};
 use crate::concurrency_limit::{ConcurrencyLimiter, PeerPermitTransport};
 use crate::cordons::PeerCordons;
 use crate::waits::WaitSender;
@@ -34,6 +35,8 @@ pub struct PeerDiscovery {
     pub desired_nodes: watch::Receiver<DesiredNodes>,
     /// True if `membership` is known yet.
     pub is_membership_known: watch::Receiver<bool>,
+    /// True while this gateway has no contact with its orchestrator.
+    pub is_view_stale: watch::Receiver<bool>,
     /// True if this gateway sees all calls itself.
     pub sees_all_calls: watch::Receiver<bool>,
     /// True if only running gateways have an address in `membership`.
@@ -68,6 +71,7 @@ impl PeerServices {
         peers: &PeerDiscovery,
         registry: &Arc<Registry>,
         instruments: &Instruments,
+        readiness: &Readiness,
         wake: WakeHandle,
     ) -> Result<Self, BindError> {
         let network = PeerNetwork::bind(PeerNetworkOptions {
@@ -91,8 +95,20 @@ impl PeerServices {
             network.register(CallKind::Permits, limiter.service());
 
             let wake = move |function: &Function| wake.notify(function);
+            let health = OwnHealth {
+                readiness: readiness.clone(),
+                is_view_stale: peers.is_view_stale.clone(),
+            };
+            let activity = Activity::new(
+                &network,
+                Arc::clone(registry),
+                membership.clone(),
+                health,
+                wake,
+            );
+
             Some(PeerExchanges {
-                activity: Activity::new(&network, Arc::clone(registry), membership.clone(), wake),
+                activity,
                 waits: WaitSender::new(&network, registry, membership.clone()),
                 limiter,
             })
@@ -141,6 +157,11 @@ impl PeerServices {
     /// process.
     pub fn silence(&self) -> Option<PeerSilence> {
         Some(self.exchanges.as_ref()?.activity.silence())
+    }
+
+    /// Returns whether all gateways are in this process, and count calls in the same registry.
+    pub fn shares_registry(&self) -> bool {
+        self.peers.shares_registry
     }
 
     /// Returns the current peers.

@@ -12,9 +12,6 @@ use slimfaas_store::state::inventory::{Inventory, StateKind, StoreInventory};
 use slimfaas_store::status::ProblemKind;
 use tokio::time::{sleep, timeout};
 
-/// Part of the grace period that is kept for the shutdown after the drain delay.
-const SHUTDOWN_MARGIN: Duration = Duration::from_secs(10);
-
 /// Time within which gateways that are terminated together learn it of each other.
 const ANNOUNCE_DELAY: Duration = Duration::from_secs(2);
 
@@ -28,19 +25,11 @@ pub struct StoreBacklog {
     store: Store,
     registry: Arc<Registry>,
     is_ephemeral: bool,
-    /// Maximum time by which deliveries delay the shutdown.
-    limit: Duration,
 }
 
 impl StoreBacklog {
-    /// Prepares the shutdown, and warns of an ephemeral volume. `grace_period` is the time from
-    /// SIGTERM to SIGKILL.
-    pub fn new(
-        config: &Config,
-        grace_period: Option<Duration>,
-        store: Store,
-        registry: &Arc<Registry>,
-    ) -> Self {
+    /// Prepares the shutdown, and warns of an ephemeral volume.
+    pub fn new(config: &Config, store: Store, registry: &Arc<Registry>) -> Self {
         if config.store_is_ephemeral {
             tracing::warn!(
                 "the store is on ephemeral storage: acknowledged requests and job runs are lost \
@@ -48,33 +37,29 @@ impl StoreBacklog {
             );
         }
 
-        let reserved = config.drain_delay + SHUTDOWN_MARGIN;
-        let limit =
-            grace_period.map_or(config.drain_timeout, |grace| grace.saturating_sub(reserved));
         Self {
             store,
             registry: Arc::clone(registry),
             is_ephemeral: config.store_is_ephemeral,
-            limit,
         }
     }
 
     /// Delays the shutdown while there is work that would be lost with the volume, and can be
-    /// delivered.
+    /// delivered, for at most `limit`.
     ///
     /// The gateway must stay ready meanwhile: a Service without other endpoints then still routes
     /// callbacks to it (KEP-1669).
-    pub async fn deliver_last_copy(&self) {
+    pub async fn deliver_last_copy(&self, limit: Duration) {
         if !self.is_ephemeral {
             return;
         }
 
         self.store.announce_volume_loss();
         // `log` reports the work that remains after a timeout.
-        let _ = timeout(self.limit, self.wait_for_deliveries()).await;
+        let _ = timeout(limit, self.wait_for_deliveries(limit)).await;
     }
 
-    async fn wait_for_deliveries(&self) {
+    async fn wait_for_deliveries(&self, limit: Duration) {
         // The delay also lets pending proposals commit.
         let delay = if self.store.voters().len() > 1 {
             ANNOUNCE_DELAY
@@ -87,7 +72,7 @@ impl StoreBacklog {
             let (requests, _) = self.store.totals();
             tracing::warn!(
                 requests,
-                timeout = ?self.limit,
+                timeout = ?limit,
                 "terminating with the last copy of the store; rejecting new requests and \
                  delivering queued ones"
             );

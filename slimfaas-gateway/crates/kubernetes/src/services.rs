@@ -39,7 +39,6 @@ use slimfaas_model::service::{FunctionServices, StopBlocker};
 use slimfaas_orchestrator::ScaleError;
 use slimfaas_platform::clock::{Instant, Tick};
 use slimfaas_platform::readiness::ReadinessBlocker;
-use slimfaas_platform::workers::send_if_changed;
 use slimfaas_platform::{clock, drain};
 use slimfaas_registry::decision::RequestHold;
 use slimfaas_registry::view::Function;
@@ -49,7 +48,7 @@ use self::own_nodes::OwnNodes;
 use self::ports::PortPool;
 use crate::index::Index;
 use crate::index::addresses::FunctionAddresses;
-use crate::index::gateways::{ReadyGateways, ready_gateways};
+use crate::index::gateways::{GatewayEndpoints, gateway_endpoints};
 use crate::intake::{Charged, FactPurpose};
 use crate::slice_owner::SliceOwner;
 use crate::state::KubeOrchestrator;
@@ -96,7 +95,7 @@ struct SwitchWorker {
     functions: BTreeMap<FunctionId, SwitchedFunction>,
     /// The function of each slice.
     owners: BTreeMap<Uid, FunctionId>,
-    gateways: ReadyGateways,
+    gateways: GatewayEndpoints,
     /// Functions to check in the next pass.
     due: BTreeSet<FunctionId>,
     /// Functions that were due, and await the turn of their namespace.
@@ -131,7 +130,6 @@ pub(crate) async fn run(
         // With an incomplete list of slices, the leader could assign a port that is in use.
         if !worker.awaits_list {
             worker.reconcile_due().await;
-            worker.publish_is_endpoint();
             if worker.turns.round().is_empty() {
                 drop(readiness_blocker.take());
             }
@@ -179,7 +177,7 @@ impl SwitchWorker {
             kube,
             functions: BTreeMap::new(),
             owners: BTreeMap::new(),
-            gateways: ReadyGateways::default(),
+            gateways: GatewayEndpoints::default(),
             due: BTreeSet::new(),
             switching: BTreeSet::new(),
             unknown: BTreeSet::new(),
@@ -279,18 +277,6 @@ impl SwitchWorker {
         registry.set_service_ports(ports);
     }
 
-    /// Tells the shutdown whether a Service can still send connections to this gateway.
-    fn publish_is_endpoint(&self) {
-        let index = self.kube.index();
-        let own_addresses = self.kube.this_gateway().addresses(&index.pods);
-
-        let is_endpoint = self
-            .served_slices(&index)
-            .flat_map(|slice| &slice.endpoints)
-            .any(|endpoint| own_addresses.contains(&endpoint.address));
-        send_if_changed(&self.kube.is_endpoint, is_endpoint);
-    }
-
     fn finish_write(&mut self, finished: FinishedWrite<FunctionId, Vec<ServiceSlice>>) {
         let id = finished.key;
         self.writes
@@ -368,8 +354,10 @@ impl SwitchWorker {
 
         let mut index = self.kube.index_mut();
         let mut gateways = match self.kube.gateway_workload.get() {
-            Some(workload) => ready_gateways(&index.pods, workload),
-            None => ReadyGateways::default(),
+            Some(workload) => {
+                gateway_endpoints(&index.pods, workload, &index.desired_pods(workload))
+            }
+            None => GatewayEndpoints::default(),
         };
         gateways.remove_silent(&self.kube.registry.silent_peers(), clock::now());
 

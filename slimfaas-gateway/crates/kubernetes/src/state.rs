@@ -125,7 +125,7 @@ pub struct KubeOrchestrator {
     pub(crate) is_synced: watch::Sender<bool>,
     pub(crate) is_leader: watch::Sender<bool>,
     pub(crate) is_only_gateway: watch::Sender<bool>,
-    pub(crate) is_endpoint: watch::Sender<bool>,
+    pub(crate) is_view_stale: watch::Sender<bool>,
 }
 
 impl KubeOrchestrator {
@@ -183,7 +183,7 @@ impl KubeOrchestrator {
             is_leader: watch::Sender::new(false),
             // Matches the empty list of `peers`.
             is_only_gateway: watch::Sender::new(true),
-            is_endpoint: watch::Sender::new(false),
+            is_view_stale: watch::Sender::new(false),
         })
     }
 
@@ -259,9 +259,9 @@ impl KubeOrchestrator {
         self.is_only_gateway.subscribe()
     }
 
-    /// Subscribes to whether this gateway is in an EndpointSlice of any function's Service.
-    pub fn is_endpoint(&self) -> watch::Receiver<bool> {
-        self.is_endpoint.subscribe()
+    /// Subscribes to whether this gateway has lost contact with the API server.
+    pub fn is_view_stale(&self) -> watch::Receiver<bool> {
+        self.is_view_stale.subscribe()
     }
 
     pub(crate) fn index(&self) -> RwLockReadGuard<'_, Index> {

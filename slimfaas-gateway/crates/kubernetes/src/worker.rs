@@ -823,7 +823,7 @@ impl KubeWorker {
     /// Publishes what follows from the pods of gateways and jobs.
     fn publish_gateways_and_jobs(&self) {
         self.publish_peers();
-        // The slices of all functions list the ready gateways.
+        // The slices of all functions list the gateways.
         self.kube.switches.changed([]);
         self.kube.jobs.pod_changed();
         self.publish_desired_gateways();
@@ -897,6 +897,7 @@ impl KubeWorker {
             kube.permissions.clone(),
             kube.is_leader.clone(),
             kube.lease_expiry.clone(),
+            kube.is_view_stale.clone(),
             self.end.clone(),
         ));
     }

@@ -200,9 +200,9 @@ impl ApiRequest<'_> {
             && self.origin_policy().check_administration(self.head).is_ok()
     }
 
-    /// Returns whether the gateway is shutting down, so that long polls should end.
+    /// Returns whether the gateway has closed its ports, so that long polls should end.
     pub fn is_leaving(&self) -> bool {
-        self.connection.gateway().shutdown.is_set()
+        self.connection.drain.is_draining()
     }
 
     /// Returns the checks against cross-site requests.

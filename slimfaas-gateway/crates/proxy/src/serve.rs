@@ -74,7 +74,7 @@ pub(crate) async fn serve_request(
     let version = head.version;
     let target = router::target_of(&head.uri);
     let body = ClientBody::new(body, version, &connection.activity);
-    let outcome = RequestOutcome::begin(&connection, &head, target.path());
+    let mut outcome = RequestOutcome::begin(&connection, &head, target.path());
 
     if headers::has_unknown_coding(&head.headers) {
         return outcome.reject(UNKNOWN_CODING);
@@ -123,6 +123,7 @@ pub(crate) async fn serve_request(
             sync_call::serve(authorized, call, head, body, outcome, pending_events, hold).await
         }
         Ok(AuthorizedRoute::Enqueue(authorized, call)) => {
+            outcome.count_as_call();
             let options = AppliedOptions::of_queue(&authorized.function().spec);
             let storing = enqueue::serve(intake, authorized, call.path_offset, head, body, outcome);
             let mut response = Box::pin(storing).await;
@@ -130,10 +131,12 @@ pub(crate) async fn serve_request(
             response
         }
         Ok(AuthorizedRoute::Completion(authorized, reporter, report)) => {
+            outcome.count_as_call();
             let done = enqueue::complete(&connection, intake, authorized, reporter, report, &head);
             outcome.answer_or_reject(Box::pin(done).await)
         }
         Ok(AuthorizedRoute::Event(call)) => {
+            outcome.count_as_call();
             Box::pin(publish::serve(events, intake, call, head, body, outcome)).await
         }
         Ok(AuthorizedRoute::GatewayApi) => {
@@ -443,8 +446,8 @@ fn is_preflight(connection: &Connection, head: &request::Parts) -> bool {
 fn announce_close(connection: &Connection, response: &mut Response<Body>, version: Version) {
     let should_reconnect = connection.pod_client().is_some() && connection.should_reconnect();
     if version >= Version::HTTP_2 {
-        if should_reconnect && let Some(service) = &connection.service {
-            service.goaway.notify_one();
+        if should_reconnect || connection.gateway().shutdown.has_begun() {
+            connection.goaway.notify_one();
         }
         return;
     }

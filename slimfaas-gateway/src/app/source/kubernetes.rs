@@ -39,7 +39,6 @@ pub async fn connect(config: &mut Config) -> Result<FunctionSource, KubernetesEr
         store_record: Some(orchestrator.led_store()),
         admin_token: kubernetes_admin_token(&orchestrator, config),
         grace_period: pod.and_then(|pod| pod.grace_period),
-        is_endpoint: orchestrator.is_endpoint(),
         worker: kubernetes_worker(Arc::clone(&orchestrator)),
         orchestrator,
     })
@@ -109,6 +108,7 @@ fn kubernetes_peers(orchestrator: &KubeOrchestrator, config: &Config) -> PeerDis
         membership: orchestrator.peers(),
         desired_nodes: orchestrator.desired(),
         is_membership_known: orchestrator.is_listed(),
+        is_view_stale: orchestrator.is_view_stale(),
         sees_all_calls: orchestrator.is_alone(),
         lists_only_running: true,
         shares_registry: false,

@@ -358,19 +358,17 @@ const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__DrainDelaySeconds"],
         default: "",
-        doc: "How long a stopping gateway still accepts connections, while `/ready` fails and \
-              responses close their connections, so that nodes and proxies can remove it from \
-              their routes. It begins after the [wait for \
-              EndpointSlices](../operations/kubernetes.md#upgrade). When not set: 5 on \
-              Kubernetes, else 0.",
+        doc: "Time without a new call after which a [stopping \
+              gateway](../operations/kubernetes.md#upgrade) closes its ports. Raise it if your \
+              ingress controller takes longer to remove a pod from its routes. Outside Kubernetes, \
+              the time counts from the signal. When not set: 20 on Kubernetes, else 0.",
         value: Seconds(0..=HOUR_MS, |draft, time| draft.drain_delay = Some(time)),
     },
     EnvOption {
         names: &["SlimFaas__DrainTimeoutSeconds"],
         default: "30",
-        doc: "Time after the drain delay until in-flight requests are aborted. Kubernetes kills \
-              a pod 30 seconds after SIGTERM unless its `terminationGracePeriodSeconds` is \
-              longer: it must cover both, and 30 seconds more for queued requests.",
+        doc: "Time for which requests may go on after a stopping gateway has closed its ports. On \
+              Kubernetes, calls have ended by then, so it mostly limits streams such as WebSockets.",
         value: Seconds(0..=HOUR_MS, |draft, time| draft.config.drain_timeout = time),
     },
     EnvOption {

@@ -11,9 +11,9 @@ use crate::settings::{Config, CorsOrigins, OrchestratorConfig};
 /// The mount path of the volume in the manifests.
 const KUBERNETES_STORE: &str = "/var/lib/slimfaas";
 
-/// Default drain delay on Kubernetes. Cluster nodes stop routing to a terminating pod within a
-/// second or two; load balancers may take longer.
-const KUBERNETES_DRAIN_DELAY: Duration = Duration::from_secs(5);
+/// Default drain delay on Kubernetes. kube-proxy and ingress controllers usually stop routing to a
+/// terminating pod within seconds, but can take fifteen on a busy cluster.
+const KUBERNETES_DRAIN_DELAY: Duration = Duration::from_secs(20);
 
 /// Completes a draft in which every option has been parsed.
 pub(super) fn resolve_dependent_options(draft: &mut ConfigDraft) {

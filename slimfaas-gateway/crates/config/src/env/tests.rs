@@ -213,7 +213,7 @@ fn the_defaults() {
             .into(),
             ..Otlp::default()
         },
-        drain_delay: Duration::from_secs(5),
+        drain_delay: Duration::from_secs(20),
         drain_timeout: Duration::from_secs(30),
     };
 

@@ -21,6 +21,8 @@ record! {
         pub run: u64 as fixed,
         pub sequence: u64,
         pub now: Tick,
+        /// The sender is ready, and its view of the cluster is current.
+        pub can_take_over: bool,
         pub scope: Scope,
         pub functions: Vec<FunctionActivity>,
     }
@@ -102,6 +104,7 @@ mod tests {
             run: 7,
             sequence: 1,
             now: Tick(301),
+            can_take_over: true,
             scope: Scope::FullReport {
                 first: true,
                 last: false,
@@ -115,6 +118,7 @@ mod tests {
             run: 0,
             sequence: 0,
             now: Tick(0),
+            can_take_over: false,
             scope: Scope::Changes,
             functions,
         }
@@ -135,7 +139,7 @@ mod tests {
             ..function("a", "f", 300, 1, 0)
         };
         let bytes = [
-            &[0, 0, 0, 0, 0, 0, 0, 7, 1, 0xad, 2, 1, 1, 0, 2][..],
+            &[0, 0, 0, 0, 0, 0, 0, 7, 1, 0xad, 2, 1, 1, 1, 0, 2][..],
             &[1, b'a', 1, b'f', 0xac, 2, 1, 0, 5, 0xac, 2, 1, 9, 1, b'G'],
             &[1, 1, 8, 1, b'R', 0, 6],
             &[1, b'a', 1, b'g', 0, 0, 2, 0, 0, 0, 0, 0],
@@ -148,7 +152,7 @@ mod tests {
         let long = "n".repeat(200);
         let digest = changes(vec![function("a", &long, 0, 0, 0)]);
         let bytes = [
-            &[0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 1, b'a', 200, 1],
+            &[0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 1, b'a', 200, 1],
             long.as_bytes(),
             &[0; 8],
         ]
@@ -211,6 +215,7 @@ mod tests {
             run: u64::MAX,
             sequence: u64::MAX,
             now: Tick(u64::MAX),
+            can_take_over: true,
             scope,
             functions,
         };
@@ -235,14 +240,14 @@ mod tests {
     proptest! {
         #[test]
         fn round_trips(
-            (run, sequence, now) in any::<(u64, u64, u64)>(),
+            (run, sequence, now, can_take_over) in any::<(u64, u64, u64, bool)>(),
             scope in prop_oneof![
                 Just(Scope::Changes),
                 any::<(bool, bool)>().prop_map(|(first, last)| Scope::FullReport { first, last }),
             ],
             functions in proptest::collection::vec(activities(), 0..30),
         ) {
-            let digest = Digest { run, sequence, now: Tick(now), scope, functions };
+            let digest = Digest { run, sequence, now: Tick(now), can_take_over, scope, functions };
             prop_assert_eq!(decode(&digest.to_row()), Ok(digest));
         }
 

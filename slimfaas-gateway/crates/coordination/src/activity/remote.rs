@@ -38,6 +38,8 @@ struct RemotePeer {
     reachable: Option<Instant>,
     /// Time of the last digest; before the first one, the time at which the peer joined.
     last_digest: Instant,
+    /// The value of [`Digest::can_take_over`] in the last digest.
+    can_take_over: bool,
     /// A full report has arrived in this run.
     has_sent_full_report: bool,
     run: u64,
@@ -115,6 +117,7 @@ impl RemoteActivity {
         let peer = self.0.get_mut(from).ok_or(DigestRejected::UnknownPeer)?;
         peer.advance_sequence(&digest)?;
         peer.last_digest = now;
+        peer.can_take_over = digest.can_take_over;
 
         if let Scope::FullReport { first: true, .. } = digest.scope {
             peer.begin_full_report();
@@ -191,6 +194,13 @@ impl RemoteActivity {
         Some(silence)
     }
 
+    /// Returns whether a peer has just reported that it can take this gateway's calls. Unlike
+    /// [`Peer::ready`], that does not depend on the API server.
+    pub(super) fn has_healthy_peer(&self, now: Instant) -> bool {
+        let mut peers = self.0.values();
+        peers.any(|peer| peer.can_take_over && now <= peer.last_digest + SILENCE_MAX)
+    }
+
     /// Ready peers whose activity is unknown.
     pub(super) fn silent(&self, now: Instant) -> Vec<Arc<str>> {
         self.silent_since(now).into_keys().collect()
@@ -232,6 +242,7 @@ impl RemotePeer {
             ready: false,
             reachable: None,
             last_digest: now,
+            can_take_over: false,
             has_sent_full_report: false,
             run: 0,
             sequence: 0,
@@ -370,6 +381,7 @@ mod tests {
             run,
             sequence,
             now: Tick(10_000),
+            can_take_over: true,
             scope,
             functions: functions.collect(),
         }

@@ -25,6 +25,8 @@ struct Member {
     registry: Arc<Registry>,
     complete: watch::Receiver<bool>,
     wakes: Arc<AtomicU32>,
+    readiness: Readiness,
+    is_view_stale: watch::Sender<bool>,
     _drain: drain::Trigger,
 }
 
@@ -90,10 +92,17 @@ fn member(name: &str) -> Member {
     let members = watch::Sender::new(Arc::from([]));
     let wakes = Arc::new(AtomicU32::new(0));
     let counted = Arc::clone(&wakes);
+    let readiness = Readiness::default();
+    let is_view_stale = watch::Sender::new(false);
+    let health = OwnHealth {
+        readiness: readiness.clone(),
+        is_view_stale: is_view_stale.subscribe(),
+    };
     let activity = Activity::new(
         &network,
         Arc::clone(&registry),
         members.subscribe(),
+        health,
         move |_| {
             counted.fetch_add(1, Ordering::SeqCst);
         },
@@ -114,6 +123,8 @@ fn member(name: &str) -> Member {
         registry,
         complete,
         wakes,
+        readiness,
+        is_view_stale,
         _drain: trigger,
     }
 }
@@ -265,4 +276,28 @@ async fn only_ready_peers_count_as_silent() {
     until("it counts as silent", || !*one.complete.borrow()).await;
     introduce(&[&one, &two]);
     until("all is known", || *one.complete.borrow()).await;
+}
+
+#[tokio::test]
+async fn a_gateway_with_a_stale_view_is_unready_unless_it_is_the_last() {
+    let one = member("one");
+    let two = member("two");
+    introduce(&[&one, &two]);
+    let is_ready = |member: &Member| member.readiness.pending().is_empty();
+
+    one.is_view_stale.send_replace(true);
+    until("the stale gateway leaves", || !is_ready(&one)).await;
+
+    // The peer's shutdown makes it the last one.
+    let stopping = two.readiness.block("the process to end");
+    until("the last gateway returns", || is_ready(&one)).await;
+    drop(stopping);
+    until("it leaves again", || !is_ready(&one)).await;
+
+    two.is_view_stale.send_replace(true);
+    until("both serve", || is_ready(&one) && is_ready(&two)).await;
+
+    one.is_view_stale.send_replace(false);
+    until("the other one leaves", || !is_ready(&two)).await;
+    assert!(is_ready(&one));
 }

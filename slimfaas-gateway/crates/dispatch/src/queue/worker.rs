@@ -274,7 +274,7 @@ impl QueueWorker {
     }
 
     /// Executes the store's `effects` until `shutdown`, and then waits for the running attempts.
-    /// `traffic_drain` is signaled earlier: from then on, other nodes get the new deliveries.
+    /// `leaving` is signaled earlier: from then on, other nodes get the new deliveries.
     ///
     /// The loop also updates the functions' demand and concurrency limits. A busy log changes
     /// thousands of times a second, so a change only schedules an update, and one update per
@@ -282,16 +282,16 @@ impl QueueWorker {
     pub fn run(
         self,
         effects: Effects,
-        traffic_drain: drain::Watch,
+        leaving: drain::Watch,
         shutdown: drain::Watch,
     ) -> BoxFuture<'static, ()> {
-        Box::pin(self.run_until_shutdown(effects, traffic_drain, shutdown))
+        Box::pin(self.run_until_shutdown(effects, leaving, shutdown))
     }
 
     async fn run_until_shutdown(
         mut self,
         mut effects: Effects,
-        traffic_drain: drain::Watch,
+        leaving: drain::Watch,
         mut shutdown: drain::Watch,
     ) {
         let mut demand_watches = DemandWatches {
@@ -300,7 +300,7 @@ impl QueueWorker {
             functions: self.registry.changes(),
         };
         // Becomes `None` once signaled, so that its branch runs only once.
-        let mut traffic_drain = Some(traffic_drain);
+        let mut leaving = Some(leaving);
 
         // The first update covers the requests that were queued before this start.
         let mut earliest_update_at = clock::now() + UPDATE_SPACING;
@@ -314,9 +314,8 @@ impl QueueWorker {
                 // Deliveries take precedence over updates.
                 biased;
                 () = shutdown.signaled() => break,
-                () = signaled_or_pending(&mut traffic_drain) => {
-                    // Drop the watch, since the drain of the traffic waits for all of them.
-                    traffic_drain = None;
+                () = signaled_or_pending(&mut leaving) => {
+                    leaving = None;
                     self.announce_draining();
                     is_update_scheduled = true;
                 }

@@ -63,7 +63,10 @@ pub struct ServiceSlice {
     pub includes_unready_pods: bool,
     /// The ready gateways; for a headless Service, its wake Services.
     pub endpoints: Vec<SliceEndpoint>,
-    /// The role of the endpoints.
+    /// The gateways that are stopping, and get no new connections. Cilium would reset their open
+    /// connections if they were not listed.
+    pub terminating: Vec<SliceEndpoint>,
+    /// The role of [`Self::endpoints`].
     pub mode: SliceMode,
     /// The handover: agents send connections to these pods, which kube-proxy may not know yet.
     pub ready_pods: Vec<IpAddr>,
@@ -121,6 +124,7 @@ impl ServiceSlice {
             operator_ports: Vec::new(),
             includes_unready_pods: false,
             endpoints: Vec::new(),
+            terminating: Vec::new(),
             mode: SliceMode::Standby,
             ready_pods: Vec::new(),
             holds_outsiders: false,
@@ -137,6 +141,8 @@ impl ServiceSlice {
             RoutePath::Proxied
         };
 
+        let (serving, terminating) = endpoints(object).partition(|endpoint| is_serving(endpoint));
+
         Some(Self {
             name: object.name_any(),
             function: FunctionId::new(&object.namespace()?, annotation(object, FUNCTION)?),
@@ -148,7 +154,8 @@ impl ServiceSlice {
             role_service: annotation(object, ROLE_SERVICE).map(|name| name.as_str().into()),
             operator_ports: read_list(object, OPERATOR_PORTS, OPERATOR_PORTS_MAX),
             includes_unready_pods: annotation(object, UNREADY_PODS).is_some(),
-            endpoints: endpoints(object).filter_map(read_endpoint).collect(),
+            endpoints: read_endpoints(serving),
+            terminating: read_endpoints(terminating),
             mode: mode_of(object),
             ready_pods: read_list(object, READY_PODS, ENDPOINTS_MAX),
             holds_outsiders: annotation(object, HOLDS_OUTSIDERS).is_some(),
@@ -243,23 +250,34 @@ impl ServiceSlice {
         // Proxies use a serving, terminating endpoint only if no other one is ready (KEP-1669).
         // They disagree on what a missing condition means.
         let is_active = self.mode != SliceMode::Standby;
-        let conditions = json!({"ready": is_active, "serving": true, "terminating": !is_active});
+        let serving = json!({"ready": is_active, "serving": true, "terminating": !is_active});
+        let terminating = json!({"ready": false, "serving": false, "terminating": true});
 
-        let endpoints = self.endpoints.iter().map(|endpoint| {
-            let mut object = json!({"addresses": [endpoint.address], "conditions": conditions});
-            if let Some(node) = endpoint.node.as_deref() {
-                object["nodeName"] = node.into();
-            }
-            if let Some(hostname) = endpoint.hostname.as_deref() {
-                object["hostname"] = hostname.into();
-            }
-            if let Some(PodReference { namespace, name }) = &endpoint.target {
-                object["targetRef"] =
-                    json!({"kind": "Pod", "namespace": &**namespace, "name": &**name});
-            }
-            object
-        });
-        endpoints.collect()
+        let mut endpoints = Vec::new();
+        for endpoint in &self.endpoints {
+            endpoints.push(endpoint.to_json(&serving));
+        }
+        for endpoint in &self.terminating {
+            endpoints.push(endpoint.to_json(&terminating));
+        }
+        endpoints.into()
+    }
+}
+
+impl SliceEndpoint {
+    fn to_json(&self, conditions: &Value) -> Value {
+        let mut object = json!({"addresses": [self.address], "conditions": conditions});
+        if let Some(node) = self.node.as_deref() {
+            object["nodeName"] = node.into();
+        }
+        if let Some(hostname) = self.hostname.as_deref() {
+            object["hostname"] = hostname.into();
+        }
+        if let Some(PodReference { namespace, name }) = &self.target {
+            object["targetRef"] =
+                json!({"kind": "Pod", "namespace": &**namespace, "name": &**name});
+        }
+        object
     }
 }
 
@@ -297,6 +315,15 @@ fn read_ports(object: &EndpointSlice) -> Option<Vec<SlicePort>> {
 
 fn endpoints(object: &EndpointSlice) -> impl Iterator<Item = &Endpoint> {
     object.endpoints.iter().take(ENDPOINTS_MAX)
+}
+
+fn is_serving(endpoint: &Endpoint) -> bool {
+    let conditions = endpoint.conditions.as_ref();
+    conditions.is_none_or(|conditions| conditions.serving != Some(false))
+}
+
+fn read_endpoints(endpoints: Vec<&Endpoint>) -> Vec<SliceEndpoint> {
+    endpoints.into_iter().filter_map(read_endpoint).collect()
 }
 
 fn read_endpoint(endpoint: &Endpoint) -> Option<SliceEndpoint> {
@@ -392,6 +419,12 @@ mod tests {
                     name: "slimfaas-0".into(),
                 }),
             }],
+            terminating: vec![SliceEndpoint {
+                address: [10, 0, 3, 8].into(),
+                node: Some("n2".into()),
+                hostname: None,
+                target: None,
+            }],
             mode,
             ready_pods: vec![[10, 0, 1, 1].into(), [10, 0, 1, 2].into()],
             holds_outsiders: true,
@@ -429,6 +462,8 @@ mod tests {
             let conditions = json!({"ready": ready, "serving": true, "terminating": !ready});
             assert_eq!(manifest["endpoints"][0]["conditions"], conditions);
             assert_eq!(manifest["endpoints"][0]["targetRef"]["kind"], "Pod");
+            let terminating = json!({"ready": false, "serving": false, "terminating": true});
+            assert_eq!(manifest["endpoints"][1]["conditions"], terminating);
             assert_eq!(read(&manifest), Some(slice));
 
             manifest["metadata"]["annotations"] = json!({});

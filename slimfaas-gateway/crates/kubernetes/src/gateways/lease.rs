@@ -40,6 +40,9 @@ const DURATION_DECAY: Duration = Duration::from_millis(250);
 /// Interval between checks of the lease; the holder renews it each time.
 const PERIOD: Duration = Duration::from_secs(2);
 
+/// Time in which the watches resume after a loss of the API server: their longest backoff.
+const WATCH_RECOVERY: Duration = Duration::from_secs(30);
+
 /// Maximum delay of a shutdown by the release of the lease.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -102,12 +105,16 @@ fn duration_for(latency: Duration) -> Duration {
 
 /// Holds the lease whenever possible, and releases it at the drain. `is_leader` is true only while
 /// the lease is certainly held. `expiry` receives the end of the latest known term of any gateway.
+///
+/// Every gateway checks the lease regularly, so the checks also tell `is_view_stale`: it is true
+/// once all of them have failed for as long as a term lasts, and until the watches have recovered.
 pub(crate) async fn run(
     client: Client,
     candidate: LeaseCandidate,
     permissions: MissingPermissions,
     is_leader: watch::Sender<bool>,
     expiry: watch::Sender<Option<Instant>>,
+    is_view_stale: watch::Sender<bool>,
     mut end: drain::Watch,
 ) {
     let name = candidate.lease.clone();
@@ -128,7 +135,7 @@ pub(crate) async fn run(
         biased;
         () = end.signaled() => {}
         () = follow_terms(terms, &is_leader, &name) => {}
-        () = election.contend(&permissions) => {}
+        () = election.contend(&permissions, &is_view_stale) => {}
     }
 
     announce(&is_leader, false, &name);
@@ -181,7 +188,13 @@ struct Election {
 
 impl Election {
     /// Acquires and renews the lease forever. After a failure, the current term runs out.
-    async fn contend(&mut self, permissions: &MissingPermissions) {
+    async fn contend(
+        &mut self,
+        permissions: &MissingPermissions,
+        is_view_stale: &watch::Sender<bool>,
+    ) {
+        let mut last_success = clock::now();
+        let mut stale_until = clock::now();
         loop {
             let began = clock::now();
             self.duration = self.duration.saturating_sub(DURATION_DECAY).max(DURATION);
@@ -194,8 +207,14 @@ impl Election {
                         "failed to check or renew the leader's lease; will retry"
                     );
                 }
+                if last_success.elapsed() >= DURATION {
+                    stale_until = clock::now() + WATCH_RECOVERY;
+                    send_if_changed(is_view_stale, true);
+                }
                 sleep_until(began + PERIOD).await;
             } else {
+                last_success = clock::now();
+                send_if_changed(is_view_stale, last_success < stale_until);
                 sleep_until(next_check(self.observed.as_ref(), &self.candidate, began)).await;
             }
         }

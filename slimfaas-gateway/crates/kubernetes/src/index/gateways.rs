@@ -182,34 +182,24 @@ impl ThisGateway<'_> {
             .find(|mesh| mesh.is_sidecar())
     }
 
-    /// Returns the addresses of this gateway's pod, or none if the pod has no controller.
-    pub(crate) fn addresses(self, pods: &PodIndex) -> Vec<IpAddr> {
-        let Some(workload) = self.workload else {
-            return Vec::new();
-        };
-
-        pods.owned_by(workload)
-            .filter(|pod| self.is_own_pod(pod))
-            .flat_map(PodFacts::addresses)
-            .collect()
-    }
-
     fn is_own_pod(self, pod: &PodFacts) -> bool {
         &*pod.namespace == self.namespace && &*pod.name == self.pod_name
     }
 }
 
-/// The gateways to which Services can send connections.
+/// The gateways as endpoints of the Services of functions.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct ReadyGateways {
-    /// Their addresses in order, each with its node.
+pub(crate) struct GatewayEndpoints {
+    /// The addresses that get new connections, in order, each with its node.
     pub(crate) endpoints: Vec<SliceEndpoint>,
+    /// The addresses of the other gateways whose pods are terminating, in order.
+    pub(crate) terminating: Vec<SliceEndpoint>,
     /// The gateways' primary addresses are IPv6, whether they are ready or not.
     pub(crate) is_ipv6: bool,
     pub(crate) is_dual_stack: bool,
 }
 
-impl ReadyGateways {
+impl GatewayEndpoints {
     /// Removes the gateways that have been silent for too long, unless none would be left.
     pub(crate) fn remove_silent(&mut self, since: &BTreeMap<Arc<str>, Instant>, now: Instant) {
         let responds = |endpoint: &SliceEndpoint| {
@@ -224,32 +214,54 @@ impl ReadyGateways {
     }
 }
 
-pub(crate) fn ready_gateways(pods: &PodIndex, workload: &PodOwner) -> ReadyGateways {
-    let ready = pods.owned_by(workload).filter(|pod| pod.is_routable());
+/// Lists the gateways as kube-proxy treats the pods of a Service: one that is terminating gets new
+/// connections only if it still passes its probe, and no other is ready (KEP-1669).
+pub(crate) fn gateway_endpoints(
+    pods: &PodIndex,
+    workload: &PodOwner,
+    desired: &DesiredNodes,
+) -> GatewayEndpoints {
+    let has_ready = pods.owned_by(workload).any(PodFacts::is_routable);
+    // After a scale to zero, no gateway would be left to remove the address, which any pod may get.
+    let has_successor = desired.names().next().is_some();
+
     let mut endpoints = Vec::new();
-    for pod in ready {
-        endpoints.extend(pod.addresses().map(|address| SliceEndpoint {
-            address,
-            node: pod.node.clone(),
-            hostname: None,
-            target: Some(PodReference {
-                namespace: Arc::clone(&pod.namespace),
-                name: Arc::clone(&pod.name),
-            }),
-        }));
+    let mut terminating = Vec::new();
+    for pod in pods.owned_by(workload) {
+        let is_terminating = pod.stage == Stage::Terminating;
+        let is_last_resort = is_terminating && pod.ready && !has_ready && has_successor;
+        if pod.is_routable() || is_last_resort {
+            endpoints.extend(endpoints_of(pod));
+        } else if is_terminating {
+            terminating.extend(endpoints_of(pod));
+        }
     }
     endpoints.sort();
+    terminating.sort();
 
     let mut addresses = pods.owned_by(workload).filter_map(|pod| pod.ip);
     let is_ipv6 = addresses.any(|ip| ip.is_ipv6());
     let is_dual_stack = pods
         .owned_by(workload)
         .any(|pod| pod.secondary_ip.is_some());
-    ReadyGateways {
+    GatewayEndpoints {
         endpoints,
+        terminating,
         is_ipv6,
         is_dual_stack,
     }
+}
+
+fn endpoints_of(pod: &PodFacts) -> impl Iterator<Item = SliceEndpoint> {
+    pod.addresses().map(|address| SliceEndpoint {
+        address,
+        node: pod.node.clone(),
+        hostname: None,
+        target: Some(PodReference {
+            namespace: Arc::clone(&pod.namespace),
+            name: Arc::clone(&pod.name),
+        }),
+    })
 }
 
 /// Returns the gateways other than `this_pod`, ordered by name. Terminating ones are included,
@@ -306,7 +318,7 @@ mod tests {
 
     use super::*;
 
-    fn gateways(names: &[&str]) -> ReadyGateways {
+    fn gateways(names: &[&str]) -> GatewayEndpoints {
         let endpoints = names.iter().map(|&name| SliceEndpoint {
             address: [10, 0, 0, 1].into(),
             node: None,
@@ -316,9 +328,9 @@ mod tests {
                 name: name.into(),
             }),
         });
-        ReadyGateways {
+        GatewayEndpoints {
             endpoints: endpoints.collect(),
-            ..ReadyGateways::default()
+            ..GatewayEndpoints::default()
         }
     }
 

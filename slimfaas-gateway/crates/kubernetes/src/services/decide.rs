@@ -20,7 +20,7 @@ use slimfaas_platform::clock::Instant;
 use slimfaas_registry::decision::RequestHold;
 
 use crate::index::addresses::{Frontend, FunctionAddresses};
-use crate::index::gateways::ReadyGateways;
+use crate::index::gateways::GatewayEndpoints;
 
 /// Maximum wait for the confirmation of a handover, in case the leader or an agent is missing.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -326,7 +326,7 @@ impl SwitchedFunction {
     pub(super) fn desired_slices(
         &self,
         facts: &SwitchFacts,
-        gateways: &ReadyGateways,
+        gateways: &GatewayEndpoints,
     ) -> Vec<ServiceSlice> {
         let mut slices = Vec::new();
         for frontend in &facts.addresses.frontends {
@@ -351,7 +351,7 @@ impl SwitchedFunction {
         frontend: &Frontend,
         is_ipv6: bool,
         facts: &SwitchFacts,
-        gateways: &ReadyGateways,
+        gateways: &GatewayEndpoints,
     ) -> Option<ServiceSlice> {
         let (path, mode) = match frontend.path {
             RoutePath::Proxied => (RoutePath::Proxied, SliceMode::Active),
@@ -378,15 +378,13 @@ impl SwitchedFunction {
             return None;
         }
 
-        slice.endpoints.clone_from(&gateways.endpoints);
-        slice
-            .endpoints
-            .retain(|gateway| gateway.address.is_ipv6() == is_ipv6);
-        slice.endpoints.truncate(ENDPOINTS_MAX);
+        slice.endpoints = of_family(&gateways.endpoints, is_ipv6, ENDPOINTS_MAX);
+        let remaining = ENDPOINTS_MAX - slice.endpoints.len();
+        slice.terminating = of_family(&gateways.terminating, is_ipv6, remaining);
         // Only a cloud load balancer needs the names of the pods. Prometheus would scrape all their
         // ports, and Istio's ztunnel would not use the endpoints.
         if path != RoutePath::Proxied || !frontend.has_pod_load_balancer {
-            for endpoint in &mut slice.endpoints {
+            for endpoint in slice.endpoints.iter_mut().chain(&mut slice.terminating) {
                 endpoint.target = None;
             }
         }
@@ -484,6 +482,14 @@ impl SwitchedFunction {
             .flat_map(|slice| &slice.endpoints)
             .any(|endpoint| frontend.cluster_ips.contains(&endpoint.address))
     }
+}
+
+/// Returns at most `limit` of the endpoints of one IP family.
+fn of_family(endpoints: &[SliceEndpoint], is_ipv6: bool, limit: usize) -> Vec<SliceEndpoint> {
+    let matching = endpoints
+        .iter()
+        .filter(|endpoint| endpoint.address.is_ipv6() == is_ipv6);
+    matching.take(limit).cloned().collect()
 }
 
 /// Returns the mode that keeps the most connections from the pods. Slices are written one by one.

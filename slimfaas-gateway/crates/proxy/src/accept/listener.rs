@@ -304,15 +304,7 @@ async fn timeout_or_drain(connection: &Connection, drain: &mut drain::Watch) -> 
         biased; // the order does not matter
         too_slow = watch_timeouts(connection) => Interruption::Timeout(too_slow),
         () = drain.signaled() => Interruption::Drain,
-        () = goaway(connection) => Interruption::Drain,
-    }
-}
-
-/// Resolves when the client of a Service should reconnect.
-async fn goaway(connection: &Connection) {
-    match &connection.service {
-        Some(service) => service.goaway.notified().await,
-        None => std::future::pending().await,
+        () = connection.goaway.notified() => Interruption::Drain,
     }
 }
 

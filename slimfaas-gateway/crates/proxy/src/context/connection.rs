@@ -24,7 +24,7 @@ use slimfaas_registry::agents::protection::DeniedCaller;
 use slimfaas_registry::live::Live;
 use slimfaas_registry::stats::edges::CallCounts;
 use slimfaas_registry::view::Function;
-use tokio::sync::{OnceCell, OwnedSemaphorePermit};
+use tokio::sync::{Notify, OnceCell, OwnedSemaphorePermit};
 
 use self::service::ServiceClient;
 pub(crate) use self::service::{IDENTIFY_INTERVAL, IDENTIFY_TIMEOUT};
@@ -76,6 +76,8 @@ pub(crate) struct Connection {
     pub(crate) activity: Arc<ConnectionActivity>,
     /// Delays the end of the process while the connection is in use.
     pub(crate) drain: drain::Watch,
+    /// Asks an HTTP/2 client to reconnect, which takes it to a pod or to another gateway.
+    pub(crate) goaway: Notify,
     /// Permit for wide HTTP/2 windows, also held until the protocol is known.
     h2_window_permit: Cell<Option<OwnedSemaphorePermit>>,
     pub(crate) admitted: Admitted,
@@ -130,6 +132,7 @@ impl Connection {
             // Limits and lifetime.
             activity,
             drain,
+            goaway: Notify::new(),
             h2_window_permit: Cell::new(window_permit),
             admitted,
 
@@ -191,7 +194,7 @@ impl Connection {
     /// Returns whether the connection closes after the current response. HTTP/2 clients get a
     /// GOAWAY frame instead, which loses no request.
     pub(crate) fn closes_after_response(&self) -> bool {
-        self.gateway().shutdown.is_set() || self.admitted.holding().is_reserve()
+        self.gateway().shutdown.has_begun() || self.admitted.holding().is_reserve()
     }
 
     /// Closes the connection without a response, which cancels its requests.

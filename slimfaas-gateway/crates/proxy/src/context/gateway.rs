@@ -3,7 +3,6 @@
 use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use slimfaas_config::Limits;
 use slimfaas_model::access::callback::CallbackNetworks;
@@ -15,6 +14,7 @@ use slimfaas_telemetry::tracer::Tracer;
 use tokio::sync::Semaphore;
 
 use super::proxy_warnings::ProxyWarnings;
+use super::shutdown::ShutdownState;
 use super::stats::TrafficStats;
 use crate::authorize::delivery::JobRules;
 use crate::authorize::origin_policy::OriginPolicy;
@@ -74,29 +74,14 @@ pub struct Gateway {
     pub stats: Arc<TrafficStats>,
     /// Records spans; `None` if no traces are exported.
     pub tracer: Option<Arc<Tracer>>,
-    /// Once it is set, responses ask clients to close the connection.
-    pub shutdown: ShutdownFlag,
+    /// The calls that the shutdown waits for, and whether it has begun.
+    pub shutdown: ShutdownState,
 }
 
 impl Gateway {
     /// Returns the sender at `address`, with its namespace if it is a pod.
     pub(crate) fn payer(&self, address: IpAddr) -> Payer {
         Payer::new(self.callers.tenant_at(address.to_canonical()), address)
-    }
-}
-
-/// Tells the cores that the process is shutting down.
-#[derive(Debug, Default)]
-pub struct ShutdownFlag(AtomicBool);
-
-impl ShutdownFlag {
-    /// Marks the start of the shutdown.
-    pub fn set(&self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
-
-    pub(crate) fn is_set(&self) -> bool {
-        self.0.load(Ordering::Relaxed)
     }
 }
 

@@ -29,6 +29,7 @@ use crate::authorize::call::AuthorizedCall;
 use crate::authorize::delivery::{AuthorizedDelivery, Originator};
 use crate::client::request_body::RequestBody;
 use crate::context::gateway::{Core, Gateway};
+use crate::context::shutdown::CallInFlight;
 use crate::context::trace;
 use crate::context::warnings::SubjectWarnings;
 use crate::forward::dispatch::SERVICE_PAUSE;
@@ -117,6 +118,7 @@ impl DeliveryTask {
 
     /// Delivers the event to `target`, then records the outcome and reports it to the publisher.
     async fn run(self, target: DeliveryTarget, pending: Rc<PendingEvent>) {
+        let _call = CallInFlight::begin(&self.core);
         let stats = &self.event.events.stats;
         let mut report = DeliveryRecord::begin(&target);
         let mut drain = self.drain.clone();

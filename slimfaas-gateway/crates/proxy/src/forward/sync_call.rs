@@ -55,6 +55,10 @@ pub(crate) async fn serve(
 
     // A passive call, such as a health check, must not wake the function or keep it awake.
     let passive = passive_reason(&connection, function, &call, &head);
+    // Monitors call a terminating endpoint too, so they would keep a gateway from stopping.
+    if matches!(passive, None | Some(PassiveReason::Member)) {
+        outcome.count_as_call();
+    }
     if let Some(reason) = passive {
         outcome.attribute_without_waking(function);
         if let Some(response) = no_wake::dormant_response(function, reason) {

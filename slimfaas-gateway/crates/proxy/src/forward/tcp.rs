@@ -124,6 +124,9 @@ pub(crate) async fn relay(
     let authorized = authorized.sent_by(sender);
 
     stats::count_service_call(&function);
+    if !service.is_passive() {
+        outcome.count_as_call();
+    }
     let slot_use = if service.is_passive() || connection.is_member(&function) {
         outcome.attribute_without_waking(&function);
         SlotUse::Passive
@@ -196,6 +199,7 @@ async fn connect_and_copy(
     )
     .await?;
 
+    outcome.count_as_stream();
     function.live.direct.relayed.enter();
     scopeguard::defer! { function.live.direct.relayed.leave(); }
     let mut copying = pin!(copy_until_closed(client, &mut forwarded.response));

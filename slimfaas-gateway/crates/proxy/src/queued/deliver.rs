@@ -28,6 +28,7 @@ use crate::authorize::delivery::{
 use crate::authorize::provenance::{CallbackSource, Provenance, SourceKind};
 use crate::client::request_body::{FileBody, RequestBody};
 use crate::context::gateway::{Core, Gateway};
+use crate::context::shutdown::CallInFlight;
 use crate::context::trace::{self, AttemptTrace};
 use crate::forward::accrual::{self, ReplicaOutcome};
 use crate::forward::dispatch::CONNECT_ATTEMPTS_MAX;
@@ -159,6 +160,7 @@ pub(crate) async fn run(core: Rc<Core>, mut deliveries: Deliveries, mut drain: d
 /// Makes one attempt to deliver a queued call or a result callback, and reports its outcome to the
 /// queue's worker.
 async fn deliver(core: Rc<Core>, mut delivery: Delivery, mut drain: drain::Watch) {
+    let _call = CallInFlight::begin(&core);
     let gateway = &core.gateway;
     let function = &delivery.function;
     let timeout = delivery.timeout;

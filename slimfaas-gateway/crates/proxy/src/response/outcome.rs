@@ -14,6 +14,7 @@ use slimfaas_registry::view::Function;
 use slimfaas_telemetry::tracer::RequestSummary;
 
 use crate::context::connection::{Connection, RequestShare};
+use crate::context::shutdown::CallInFlight;
 use crate::context::trace::{self, Trace};
 use crate::context::warnings::SubjectWarnings;
 use crate::rejection::{Rejection, Side};
@@ -44,6 +45,8 @@ pub(crate) struct RequestOutcome {
     pub(crate) status: u16,
     /// Counts the request in the shares of the connection budget until it ends.
     pub(crate) share: RequestShare,
+    /// Delays the shutdown, if the request is a call.
+    call: Option<CallInFlight>,
     is_recorded: bool,
     /// The request does not count as activity of its function.
     is_passive: bool,
@@ -110,10 +113,22 @@ impl RequestOutcome {
             // Replaced by the status of the response, unless the client disconnects first.
             status: CLIENT_GONE,
             share: None,
+            call: None,
             is_recorded: false,
             is_passive: false,
             example: None,
         }
+    }
+
+    /// Makes a stopping gateway wait for the request.
+    pub(crate) fn count_as_call(&mut self) {
+        self.call = Some(CallInFlight::begin(&self.connection.core));
+    }
+
+    /// Marks the call as a stream, which may never end. A stopping gateway gives it only the drain
+    /// timeout.
+    pub(crate) fn count_as_stream(&mut self) {
+        self.call = None;
     }
 
     /// Marks the request as an authorized call of `function`, which wakes it or keeps it awake.

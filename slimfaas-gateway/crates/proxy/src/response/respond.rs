@@ -6,6 +6,7 @@ use http::{HeaderValue, Response, header, response};
 
 use super::body::{Body, ResponseBody};
 use super::outcome::RequestOutcome;
+use crate::context::shutdown;
 use crate::rejection::Rejection;
 use crate::upstream::offer::ForwardFailure;
 use crate::upstream::outbound::{UpstreamBody, UpstreamResponse};
@@ -61,9 +62,16 @@ pub(crate) fn relay(
 ) -> Response<Body> {
     let (head, ()) = response.response.into_parts();
     outcome.set_status(head.status);
+
     match response.body {
-        UpstreamBody::Tunnel(tunnel) => open_tunnel(tunnel, head, slot, outcome),
+        UpstreamBody::Tunnel(tunnel) => {
+            outcome.count_as_stream();
+            open_tunnel(tunnel, head, slot, outcome)
+        }
         UpstreamBody::Function(body) => {
+            if shutdown::is_stream(&head.headers) {
+                outcome.count_as_stream();
+            }
             Response::from_parts(head, Body::function(ResponseBody::new(body, slot, outcome)))
         }
     }

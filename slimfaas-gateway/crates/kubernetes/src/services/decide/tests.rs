@@ -36,7 +36,7 @@ fn id() -> FunctionId {
     FunctionId::new("shop", "db")
 }
 
-fn gateways() -> ReadyGateways {
+fn gateways() -> GatewayEndpoints {
     let endpoints = ["10.0.0.1", "fd00::1"].map(|ip| SliceEndpoint {
         address: ip.parse().unwrap(),
         node: None,
@@ -46,9 +46,9 @@ fn gateways() -> ReadyGateways {
             name: "slimfaas-0".into(),
         }),
     });
-    ReadyGateways {
+    GatewayEndpoints {
         endpoints: endpoints.into(),
-        ..ReadyGateways::default()
+        ..GatewayEndpoints::default()
     }
 }
 

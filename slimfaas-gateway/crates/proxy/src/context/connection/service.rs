@@ -15,7 +15,6 @@ use slimfaas_platform::clock::{self, Tick};
 use slimfaas_registry::pod::PodState;
 use slimfaas_registry::view::Function;
 use slimfaas_registry::{PolicyQuery, PolicyVerdict};
-use tokio::sync::Notify;
 
 use super::Connection;
 use crate::authorize::role::CallerRole;
@@ -35,8 +34,6 @@ const POLICY_RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The client of a connection to a Service's port.
 pub(crate) struct ServiceClient {
     pub(crate) authorization: ServiceAuthorization,
-    /// Asks an HTTP/2 client to reconnect, which takes it to a pod.
-    pub(crate) goaway: Notify,
     /// The client's HTTP version. The pods speak it too, if the client otherwise connects to them.
     pub(crate) protocol: Cell<UpstreamProtocol>,
 }
@@ -63,7 +60,6 @@ impl Connection {
         };
         Some(Box::new(ServiceClient {
             authorization,
-            goaway: Notify::new(),
             protocol: Cell::new(function.spec.protocol),
         }))
     }

@@ -33,8 +33,9 @@ use crate::authorize::origin_policy::OriginPolicy;
 use crate::budget::body::BodyMemory;
 use crate::client::admission::Admission;
 use crate::client::timeouts::ConnectionActivity;
-use crate::context::gateway::{Core, Gateway, ShutdownFlag};
+use crate::context::gateway::{Core, Gateway};
 use crate::context::proxy_warnings::ProxyWarnings;
+use crate::context::shutdown::ShutdownState;
 use crate::context::stats::TrafficStats;
 use crate::forward::web::affinity::Session;
 use crate::forward::web::no_wake::{PassiveReason, dormant_response};
@@ -134,7 +135,7 @@ fn gateway(registry: &Arc<Registry>) -> Gateway {
         waiting_page: None,
         stats: TrafficStats::register(&Instruments::default(), registry),
         tracer: None,
-        shutdown: ShutdownFlag::default(),
+        shutdown: ShutdownState::default(),
     }
 }
 

@@ -1,9 +1,8 @@
-// The application shell: routing, navigation bar, search, panel, dialogs, and the connection to the
-// gateway.
+// The shell: routing, navigation, search, panel, dialogs and the connection.
 //
-// A page is a module with `render(main, context)`. It is called when the page opens, fills `main`,
-// and returns a function that is called after each change of the state or the URL, and at least
-// once a second. The context has
+// A page is a module with `render(main, context)`. It fills `main` when the page opens, and returns
+// a function that runs after each change of the state or the URL, and at least once a second. The
+// context has
 //
 // - state: see `apply` in stream.js
 // - path, query: the rest of the URL, as ["default", "catalog"] and `URLSearchParams`
@@ -14,7 +13,7 @@
 //   may be a function of the value, differs from the last one
 // - act(method, path, body): sends a mutating request; resolves to the response, or shows the
 //   error and yields false
-// - notify(text): shows a toast for a few seconds
+// - notify(text): shows a brief toast
 // - ask(title, content, action, style): a dialog; resolves to its `FormData`, or null
 // - panel(options, ...children): shows details beside the page until an update does not call it;
 //   `options` are `id`, `title`, `symbol`, `back` (URL without the panel) and `isWide`
@@ -26,7 +25,7 @@ import { SignInRequired, request } from "./request.js";
 import { signInForm } from "./sign-in.js";
 import { follow } from "./stream.js";
 
-/** Page titles, keyed by module name. */
+/** Titles by module name. */
 const PAGES = {
 	groups: "Groups",
 	functions: "Functions",
@@ -274,11 +273,11 @@ async function openPage(name) {
 function showBar(lostAt, reason) {
 	patch(document.getElementById("pages"), Object.entries(PAGES).map(pageLink));
 
-	const state = lostAt ? "Attention" : "Awake";
-	const text = lostAt ? `No connection since ${time(lostAt)}` : ["Live", leaderNote()];
+	const missing = context.state?.Summary?.MissingGateways?.join(", ");
+	const problem = lostAt ? `No connection since ${time(lostAt)}` : missing && `Not counted: ${missing}`;
 	const live = document.getElementById("live");
 	live.title = reason ?? "";
-	patch(live, symbol(state), make("span", text));
+	patch(live, symbol(problem ? "Attention" : "Awake"), make("span", problem ?? ["Live", leaderNote()]));
 	document.body.classList.toggle("is-stale", Boolean(lostAt && context.state));
 }
 

@@ -17,7 +17,8 @@ use std::{io, thread};
 
 use futures::future::BoxFuture;
 use slimfaas_admin::{
-    Api, ApiThreads, ClickLimit, History, RoleTokens, StatusWorker, dashboard_link, job_log_readers,
+    Api, ApiThreads, ClickLimit, History, RoleTokens, StatusPeers, StatusWorker, dashboard_link,
+    job_log_readers,
 };
 use slimfaas_config::{Config, Limits, OrchestratorConfig};
 use slimfaas_coordination::{PeerServices, SleepRequests};
@@ -76,6 +77,7 @@ struct Foundation {
     tokens: RoleTokens,
     history: Arc<History>,
     peer_services: Option<PeerServices>,
+    status_peers: Option<StatusPeers>,
     storage: Option<QueueStorage>,
 }
 
@@ -259,6 +261,10 @@ impl Foundation {
             |history| history.bytes(),
         );
 
+        let status_peers = peer_services
+            .as_ref()
+            .map(|services| StatusPeers::new(&config.pod_name, services));
+
         Ok(Self {
             tokens: RoleTokens::load(&config, source.admin_token.clone()),
             readiness,
@@ -270,6 +276,7 @@ impl Foundation {
             wake,
             history,
             peer_services,
+            status_peers,
             storage,
         })
     }
@@ -343,6 +350,7 @@ impl Foundation {
             // Functions and their scaling.
             registry: Arc::clone(&source.registry),
             history: Arc::clone(&self.history),
+            peers: self.status_peers.clone(),
             orchestrator: Arc::clone(&source.orchestrator),
             scaler: self.wake.clone(),
             sleep_requests,
@@ -366,6 +374,9 @@ impl Foundation {
             documents: storage.map(|storage| Arc::clone(&storage.documents)),
             queue_limits: config.queue,
         });
+        if let Some(peers) = &self.peer_services {
+            api.answer_peers(peers.network());
+        }
 
         ApiWorkers {
             api,
@@ -532,6 +543,7 @@ impl Foundation {
         let history = Arc::clone(&self.history).run(
             Arc::clone(&self.source.orchestrator),
             self.config.store_directory.clone(),
+            self.status_peers.clone(),
             signals.control.named("history"),
         );
         tasks.spawn("history", history);

@@ -10,6 +10,7 @@ mod loopback {
     use slimfaas_tests::{backend, gateway};
 
     mod access;
+    mod all_gateways;
     mod api_document;
     mod asynchronous;
     mod backup;

@@ -94,7 +94,8 @@ pub(super) fn status_stream(
         tenancy: Tenancy::of(config),
     };
 
-    let (stream, worker) = status_channel(sources, &config.dashboard);
+    let peers = foundation.status_peers.clone();
+    let (stream, worker) = status_channel(sources, peers, &config.dashboard);
     register_viewer_budgets(&foundation.instruments, &stream);
     (stream, worker)
 }

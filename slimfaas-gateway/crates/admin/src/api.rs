@@ -6,7 +6,7 @@
 //!
 //! `token` authenticates operators, `access` and `audience` authorize requests, and `dashboard`
 //! guards the dashboard's port. Handlers share `state`, `blocking` and `message`. `wishes` serves
-//! `why`, `wake` and `sleep` to users who have no token.
+//! `why`, `wake` and `sleep` to users who have no token, and `peer_service` answers other gateways.
 
 mod access;
 mod agents;
@@ -25,6 +25,7 @@ mod jobs;
 mod logs;
 mod message;
 mod page;
+mod peer_service;
 mod queue;
 mod report;
 mod router;

@@ -24,6 +24,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use slimfaas_api::history::{HistoryEntry, HistoryKind};
 use slimfaas_model::example::UseExample;
 use slimfaas_model::function::FunctionId;
@@ -50,6 +51,14 @@ pub struct History {
     store: Option<Store>,
     records: Mutex<Records>,
     savings: Mutex<savings::Savings>,
+}
+
+/// The replica changes of one function, oldest first.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct FunctionSteps {
+    namespace: String,
+    name: String,
+    steps: Vec<ReplicaStep>,
 }
 
 #[derive(Default)]
@@ -96,6 +105,30 @@ impl History {
         let records = self.records.lock();
         let record = records.functions.get(id);
         record.map(FunctionRecord::steps).unwrap_or_default()
+    }
+
+    /// Returns the replica changes of all functions, for a peer that has just started.
+    pub(crate) fn all_steps(&self) -> Vec<FunctionSteps> {
+        let records = self.records.lock();
+        let all = records.functions.iter().map(|(id, record)| FunctionSteps {
+            namespace: id.namespace.to_string(),
+            name: id.name.to_string(),
+            steps: record.steps(),
+        });
+        all.collect()
+    }
+
+    fn adopt_steps(&self, of_peer: &[FunctionSteps]) {
+        let mut records = self.records.lock();
+        for function in of_peer {
+            let id = FunctionId::new(&function.namespace, &function.name);
+            records.change(&id, |record| record.adopt_steps(&function.steps));
+        }
+    }
+
+    /// Returns whether this gateway was the scaling leader in its scaler's last pass.
+    pub(crate) fn is_leader(&self) -> bool {
+        self.records.lock().is_leader
     }
 
     /// Returns the events of a function, newest first.

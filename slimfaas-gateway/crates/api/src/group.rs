@@ -32,7 +32,7 @@ pub struct GroupOverview {
     pub awaited: Vec<String>,
     /// An unfinished Job, which delays the stop.
     pub running_job: Option<String>,
-    /// Connections that this gateway relays, and that its restart would close.
+    /// Connections that the gateways relay, and that their restart would close.
     pub relayed_connections: u32,
     /// Hours at zero replicas in the last 24 hours.
     pub hours_slept: f64,
@@ -51,6 +51,9 @@ pub struct GroupOverview {
     /// The latest request that has woken the group.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub woken_by: Option<MemberRequest>,
+    /// The gateways that have not answered. Their relayed connections are missing.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub missing_gateways: Vec<String>,
 }
 
 /// The fields of a [`GroupOverview`] that the status of a namespace has.

@@ -31,7 +31,7 @@ pub struct FunctionHistory {
     /// The measurements of the demand rule, if the function scales by demand.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub demand: Option<String>,
-    /// Triggers of `SlimFaas/Scale`, on the gateway that evaluates them.
+    /// Triggers of `SlimFaas/Scale`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub triggers: Vec<TriggerStatus>,
     /// Dependencies that do not exist or form a cycle.
@@ -49,10 +49,13 @@ pub struct FunctionHistory {
     /// Changes of the replica counts in the last hour, oldest first. Each has its age in seconds,
     /// requested replicas, ready replicas, and 1 if a replica is failing to start.
     pub steps: Vec<StepRow>,
-    /// The last cold start that a request on this gateway waited for.
+    /// The last cold start that a request waited for.
     pub cold_start: Option<ColdStartTimings>,
     /// Past events, newest first.
     pub entries: Vec<HistoryEntry>,
+    /// The gateways that have not answered. Their counts and events are missing.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub missing_gateways: Vec<String>,
 }
 
 /// An item of [`FunctionHistory::steps`].

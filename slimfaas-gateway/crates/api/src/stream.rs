@@ -131,17 +131,17 @@ pub struct FunctionOverview<Queue = QueueOverview> {
     pub since: Option<u64>,
     /// Expected end of the state, in Unix milliseconds.
     pub until: Option<u64>,
-    /// Requests in flight on this gateway.
+    /// Requests in flight.
     pub in_flight: u32,
-    /// Requests that wait on this gateway.
+    /// Requests that wait.
     pub waiting: u32,
-    /// Recent request rate on this gateway.
+    /// Recent request rate.
     pub requests_per_second: f64,
     /// Fraction of recent requests with a status of 500 or more.
     pub error_ratio: f64,
     /// 95th percentile of recent request durations.
     pub p95_milliseconds: Option<u64>,
-    /// The last cold start that a request on this gateway waited for.
+    /// The last cold start that a request waited for.
     pub last_cold_start: Option<ColdStartTimings>,
     /// Replica counts of the last hour, oldest first.
     pub steps: Vec<StepRow>,
@@ -342,6 +342,9 @@ pub struct StatusSummary {
     pub asleep_ratio: f64,
     /// Requests per second over the last hour, oldest first.
     pub requests: Vec<f64>,
+    /// The gateways that have not answered. Their counts are missing.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub missing_gateways: Vec<String>,
 }
 
 /// The time since an event, serialized as whole seconds.

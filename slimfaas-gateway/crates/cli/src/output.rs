@@ -89,6 +89,17 @@ pub fn note(text: &str) {
     let _ = writeln!(io::stderr(), "{text}");
 }
 
+/// Returns the warning for output that lacks the counts of these gateways, if there are any.
+pub(crate) fn describe_missing_gateways(names: &[String]) -> Option<String> {
+    if names.is_empty() {
+        return None;
+    }
+    let names = printable(&names.join(", "));
+    Some(format!(
+        "No answer from {names}, whose calls are not counted here."
+    ))
+}
+
 /// Aligns columns. Cells may come from a cluster, so control characters are removed.
 pub fn table<const N: usize>(titles: [&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
     let mut writer = TabWriter::new(Vec::new()).padding(COLUMN_GAP);

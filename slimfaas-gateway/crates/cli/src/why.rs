@@ -11,7 +11,7 @@ use slimfaas_model::status::{DeniedCaller, FunctionState};
 use slimfaas_platform::clock;
 use slimfaas_scaler::explain::span;
 
-use crate::output::{printable, wrap, wrap_advice};
+use crate::output::{describe_missing_gateways, printable, wrap, wrap_advice};
 
 /// Maximum number of events, and of failing triggers.
 const ITEMS_MAX: usize = 12;
@@ -46,6 +46,7 @@ pub(super) fn render(name: &str, history: &FunctionHistory) -> String {
 pub(super) fn render_group(group: &GroupOverview) -> String {
     let mut page = WhyPage::new();
     page.push_group(group);
+    page.push_missing_gateways(&group.missing_gateways);
     page.text
 }
 
@@ -54,7 +55,7 @@ fn group_summary(group: &GroupOverview) -> String {
     let mut text = group.reason.clone();
     if group.relayed_connections > 0 {
         text += &format!(
-            " Connections relayed by this gateway: {}.",
+            " Connections relayed by the gateways: {}.",
             group.relayed_connections
         );
     }
@@ -111,8 +112,16 @@ impl WhyPage {
         if !history.entries.is_empty() {
             self.push_entries(&history.entries);
         }
+        self.push_missing_gateways(&history.missing_gateways);
 
         self.text
+    }
+
+    fn push_missing_gateways(&mut self, names: &[String]) {
+        if let Some(warning) = describe_missing_gateways(names) {
+            self.text.push('\n');
+            self.push_paragraph(&warning);
+        }
     }
 
     fn push_title(&mut self, name: &str, state: FunctionState, label: &str) {
@@ -364,6 +373,7 @@ mod tests {
         let reason = "Cannot start for 11 min: image registry.example.com/team/reports:2.4 \
                       not found. 4 requests wait.";
         let history = FunctionHistory {
+            missing_gateways: Vec::new(),
             name: "reports".to_owned(),
             namespace: "shop".to_owned(),
             state: FunctionState::Attention,

@@ -32,6 +32,8 @@ pub enum CallKind {
     Cordon = 9,
     /// The workloads whose connections to others the calling gateway holds.
     Waits = 10,
+    /// A query for what the peer has observed, for the dashboard and `slimfaas why`.
+    Status = 11,
 }
 
 /// The size limits of one kind of call.
@@ -53,7 +55,7 @@ const ACTIVITY_REPLY_BYTES: usize = 64;
 
 impl CallKind {
     /// All kinds, in the order of their numbers.
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 10] = [
         Self::Activity,
         Self::Raft,
         Self::Snapshot,
@@ -63,6 +65,7 @@ impl CallKind {
         Self::Sleep,
         Self::Cordon,
         Self::Waits,
+        Self::Status,
     ];
 
     /// Returns the size limits. Transfers are split into calls of 1 MiB: large enough to make the
@@ -101,6 +104,11 @@ impl CallKind {
             Self::BodyRead => PayloadLimits {
                 request: METADATA_BYTES,
                 reply: PART_BYTES + METADATA_BYTES,
+            },
+            // Fits the traffic of a few thousand busy functions.
+            Self::Status => PayloadLimits {
+                request: METADATA_BYTES,
+                reply: 2 * MIB,
             },
             // Small: these calls wait for others to end, and must not delay transfers.
             Self::Permits => PayloadLimits {
@@ -215,6 +223,6 @@ mod tests {
         }
 
         assert_eq!(CallKind::from_repr(0), None);
-        assert_eq!(CallKind::from_repr(11), None);
+        assert_eq!(CallKind::from_repr(12), None);
     }
 }

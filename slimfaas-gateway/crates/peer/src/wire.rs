@@ -72,6 +72,7 @@ pub(crate) fn request(kind: CallKind, bytes: usize, timeout: Duration) -> Reques
         "http://p/8",
         "http://p/9",
         "http://p/10",
+        "http://p/11",
     ];
 
     let millis = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);

@@ -15,6 +15,7 @@ use slimfaas_registry::wake::Wake;
 
 use super::message::json;
 use super::state::Api;
+use crate::merge::DROPPED_BY_GUARD;
 
 /// Maximum size of a report in bytes: enough for a thousand pods with long names.
 const REPORT_BYTES_MAX: u64 = 1 << 20;
@@ -127,7 +128,7 @@ fn record_denial(view: &View, denial: Denial) {
     if let Some(function) = view.function(&id) {
         function.live.protection.deny(DeniedCaller {
             caller: denial.caller,
-            reason: format!("direct connection dropped: {}", denial.reason),
+            reason: format!("{DROPPED_BY_GUARD}: {}", denial.reason),
             count: denial.count,
             at: clock::unix_millis(),
         });

@@ -22,6 +22,9 @@ const MERGE_THREADS_MAX: usize = 1;
 /// Threads that evaluate PromQL queries for the debug routes, and compute reports.
 const QUERY_THREADS_MAX: usize = 1;
 
+/// Threads that answer the queries of other gateways.
+const PEER_THREADS_MAX: usize = 1;
+
 /// The threads of the API. Each kind of blocking work has its own limit, so none can starve the
 /// others.
 pub struct ApiThreads {
@@ -29,6 +32,7 @@ pub struct ApiThreads {
     pub(super) scrape: BlockingWork,
     pub(super) merge: BlockingWork,
     pub(super) query: BlockingWork,
+    pub(super) peers: BlockingWork,
 }
 
 impl ApiThreads {
@@ -39,6 +43,7 @@ impl ApiThreads {
             scrape: BlockingWork::new(runtime.clone(), SCRAPE_THREADS_MAX),
             merge: BlockingWork::new(runtime.clone(), MERGE_THREADS_MAX),
             query: BlockingWork::new(runtime.clone(), QUERY_THREADS_MAX),
+            peers: BlockingWork::new(runtime.clone(), PEER_THREADS_MAX),
         }
     }
 }

@@ -1,7 +1,10 @@
-//! Serves `/status-function/{name}/history`: the state of a function, the reason for it, and past
-//! events.
+//! Serves `/status-function/{name}/history` and `/status-group/{name}`: the state of a function or a
+//! group, the reason for it, and past events. Each response combines the reports of all gateways.
+
+use std::sync::Arc;
 
 use http::Response;
+use serde::de::DeserializeOwned;
 use slimfaas_api::group::GroupOverview;
 use slimfaas_api::history::FunctionHistory;
 use slimfaas_model::function::FunctionId;
@@ -16,24 +19,131 @@ use super::access;
 use super::message::json;
 use super::state::Api;
 use crate::history::{use_advice, views};
+use crate::merge::{self, CallCounters, GatewayReport};
+use crate::peers::StatusQuery;
 
 /// Returns the history of a function to a caller that is already authorized.
-pub(super) fn handle(
+pub(super) async fn of_function(
     api: &Api,
     request: &ApiRequest<'_>,
     id: &FunctionId,
 ) -> Result<Response<Body>, Rejection> {
-    let view = api.registry.view();
-    let function = view.function(id).ok_or(Rejection::NotFound)?;
-    let group = if access::is_operator(api, request) {
-        api.history.explain_group(&view.with_group(id))
-    } else {
-        None
+    let own = own_function_report(api, id).ok_or(Rejection::NotFound)?;
+    let query = StatusQuery::History {
+        namespace: id.namespace.to_string(),
+        name: id.name.to_string(),
     };
-    Ok(json(&describe(api, function, group)))
+    let reader = if access::is_operator(api, request) {
+        HistoryReader::Operator
+    } else {
+        HistoryReader::Tenant
+    };
+    let all = AllReports::gather(api, own, &query, reader).await;
+
+    let mut history = merge::functions(all.reports, all.counters).ok_or(Rejection::NotFound)?;
+    history.missing_gateways = all.missing;
+    if reader == HistoryReader::Operator {
+        history.group = merged_group(api, id).await;
+    }
+    Ok(json(&history))
 }
 
-fn describe(api: &Api, function: &Function, group: Option<GroupOverview>) -> FunctionHistory {
+/// Returns the state of a group to a caller that is already authorized.
+pub(super) async fn of_group(api: &Api, name: &str) -> Result<Response<Body>, Rejection> {
+    let members = api.registry.view().find_group(name).unwrap_or_default();
+    let member = members.first().ok_or(Rejection::NotFound)?;
+
+    let group = merged_group(api, &member.id).await;
+    Ok(json(&group.ok_or(Rejection::NotFound)?))
+}
+
+/// Returns `None` for a function outside of any group.
+async fn merged_group(api: &Api, member: &FunctionId) -> Option<GroupOverview> {
+    let own = own_group_report(api, member)?;
+    let query = StatusQuery::Group {
+        namespace: member.namespace.to_string(),
+        member: member.name.to_string(),
+    };
+    let all = AllReports::gather(api, own, &query, HistoryReader::Operator).await;
+
+    let mut group = merge::groups(all.reports, all.counters)?;
+    group.missing_gateways = all.missing;
+    Some(group)
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum HistoryReader {
+    Operator,
+    /// A pod that may read the history without a token.
+    Tenant,
+}
+
+/// The reports of all gateways on one function or group.
+struct AllReports<T> {
+    /// The reports, sorted by the names of their gateways.
+    reports: Vec<GatewayReport<T>>,
+    /// The names of the gateways that have not answered.
+    missing: Vec<String>,
+    counters: CallCounters,
+}
+
+impl<T: DeserializeOwned> AllReports<T> {
+    async fn gather(
+        api: &Api,
+        own: GatewayReport<T>,
+        query: &StatusQuery,
+        reader: HistoryReader,
+    ) -> Self {
+        let Some(peers) = &api.peers else {
+            return Self {
+                reports: vec![own],
+                missing: Vec::new(),
+                counters: CallCounters::PerGateway,
+            };
+        };
+
+        // A peer that does not know the subject yet answers with `None`.
+        let mut replies = match reader {
+            HistoryReader::Operator => peers.ask(query).await,
+            HistoryReader::Tenant => peers.ask_for_tenant(query).await,
+        };
+        let received = &mut replies.received;
+        received.push((Arc::clone(&peers.own_name), Some(own)));
+        received.sort_by(|(one, _), (other, _)| one.cmp(other));
+
+        let reports = replies.received.into_iter();
+        Self {
+            reports: reports.filter_map(|(_, report)| report).collect(),
+            missing: replies.missing,
+            counters: peers.counters,
+        }
+    }
+}
+
+/// Returns what this gateway knows of a function.
+pub(super) fn own_function_report(
+    api: &Api,
+    id: &FunctionId,
+) -> Option<GatewayReport<FunctionHistory>> {
+    Some(GatewayReport {
+        is_leader: api.history.is_leader(),
+        view: describe(api, api.registry.view().function(id)?),
+    })
+}
+
+/// Returns what this gateway knows of the group of `member`.
+pub(super) fn own_group_report(
+    api: &Api,
+    member: &FunctionId,
+) -> Option<GatewayReport<GroupOverview>> {
+    let members = api.registry.view().with_group(member);
+    Some(GatewayReport {
+        is_leader: api.history.is_leader(),
+        view: api.history.explain_group(&members)?,
+    })
+}
+
+fn describe(api: &Api, function: &Function) -> FunctionHistory {
     let id = &function.id;
     let view = api.registry.view();
     let history = &api.history;
@@ -57,7 +167,7 @@ fn describe(api: &Api, function: &Function, group: Option<GroupOverview>) -> Fun
         reason: explanation.text,
         since: explanation.since,
         until: explanation.until,
-        group,
+        group: None,
         demand: history.demand(id).map(|demand| explain::demanded(&demand)),
         triggers: function.live.triggers().triggers.clone(),
         dependency_problems,
@@ -67,5 +177,6 @@ fn describe(api: &Api, function: &Function, group: Option<GroupOverview>) -> Fun
         steps: views::last_hour(&history.steps(id), now_ms),
         cold_start: history.cold_start(id).map(views::cold_start_timings),
         entries: history.entries(id),
+        missing_gateways: Vec::new(),
     }
 }

@@ -457,7 +457,7 @@ async fn call_handler(
         ApiRoute::WakeAll => Ok(wake::all(api, &request).await),
         ApiRoute::Wake { name } => wake::one(api, &request, name).await,
         // `check_token` has already authorized these five routes.
-        ApiRoute::GroupStatus { group } => status::group(api, group),
+        ApiRoute::GroupStatus { group } => Box::pin(history::of_group(api, group)).await,
         ApiRoute::WakeGroup { group } => {
             wake::as_administrator(api, ScaleSubject::Group(group), query).await
         }
@@ -466,7 +466,7 @@ async fn call_handler(
         ApiRoute::QueuedRequest { id } => queue::find_anywhere(api, id).await,
         ApiRoute::History { name } => {
             let function = queue::authorize(api, &request, name).await?;
-            history::handle(api, &request, &function)
+            Box::pin(history::of_function(api, &request, &function)).await
         }
         ApiRoute::Queue(route) => {
             let function = queue::authorize(api, &request, route.name).await?;

@@ -34,6 +34,7 @@ use super::stream::StatusStream;
 use super::token::RoleTokens;
 use crate::history::History;
 use crate::openapi::ApiDocuments;
+use crate::peers::StatusPeers;
 
 /// Maximum wait for the leader before a read.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -46,6 +47,8 @@ pub struct Api {
     pub registry: Arc<Registry>,
     /// The recent events of each function.
     pub history: Arc<History>,
+    /// The other gateways; `None` if this one runs alone.
+    pub peers: Option<StatusPeers>,
     /// The orchestrator that runs the replicas.
     pub orchestrator: Arc<dyn Orchestrator>,
     /// True if the landing page and the dashboard are enabled.

@@ -1,4 +1,4 @@
-//! Serves `/status-functions`, `/status-function/{name}` and `/status-group/{name}`.
+//! Serves `/status-functions` and `/status-function/{name}`.
 
 use std::cell::LazyCell;
 
@@ -80,20 +80,6 @@ pub(super) fn check_evaluable(api: &Api, name: &str) -> Result<(), Rejection> {
         }
         _ => Ok(()),
     }
-}
-
-/// Answers a caller that is already authorized.
-pub(super) fn group(api: &Api, name: &str) -> Result<Response<Body>, Rejection> {
-    let members = api
-        .registry
-        .view()
-        .find_group(name)
-        .ok_or(Rejection::NotFound)?;
-    let group = api
-        .history
-        .explain_group(&members)
-        .ok_or(Rejection::NotFound)?;
-    Ok(json(&group))
 }
 
 /// Builds the status that `audience` sees. Problems, Services and callers are private, since

@@ -37,7 +37,10 @@ use tokio::sync::mpsc::error::TrySendError;
 use self::collect::StatusCollector;
 pub use self::collect::StatusSources;
 use self::reading::StatusReading;
+use self::traffic::{OwnTraffic, TrafficReport};
 use super::message::{ok, set_header};
+use crate::merge::CallCounters;
+use crate::peers::{PeerReplies, StatusPeers, StatusQuery};
 
 /// Messages that wait for a slow viewer. It then gets the whole state instead of further ones.
 const BUFFERED_MESSAGES_MAX: usize = 16;
@@ -75,12 +78,16 @@ pub struct StatusStream {
     /// Budget for viewers without a token, separate so that they cannot displace those with one.
     anonymous: Arc<Budget<(), Revocation>>,
     authenticated: Arc<Budget<(), Revocation>>,
+    /// The source of this gateway's answers to the streams of its peers.
+    pub(super) traffic: Arc<OwnTraffic>,
 }
 
 /// Reads the status and sends it.
 pub struct StatusWorker {
     joining: mpsc::UnboundedReceiver<Viewer>,
     interval: Duration,
+    /// The gateways whose traffic is added to this one's.
+    peers: Option<StatusPeers>,
     broadcast: Box<Broadcast>,
 }
 
@@ -115,23 +122,27 @@ struct Viewer {
 /// Creates the status stream, and the worker that feeds it.
 pub fn status_channel(
     sources: StatusSources,
+    peers: Option<StatusPeers>,
     options: &DashboardOptions,
 ) -> (StatusStream, StatusWorker) {
+    let traffic = Arc::new(OwnTraffic::new(&sources.registry, &sources.history));
     let (sender, joining) = mpsc::unbounded_channel();
     let stream = StatusStream {
         joining: sender,
         anonymous: Budget::new(options.viewers as u64),
         authenticated: Budget::new(options.viewers as u64),
+        traffic: Arc::clone(&traffic),
     };
 
     let broadcast = Box::new(Broadcast {
-        collector: StatusCollector::new(sources),
+        collector: StatusCollector::new(sources, traffic),
         viewers: Vec::new(),
         last_reading: None,
     });
     let worker = StatusWorker {
         joining,
         interval: options.interval,
+        peers: peers.filter(|peers| peers.counters == CallCounters::PerGateway),
         broadcast,
     };
     (stream, worker)
@@ -217,7 +228,13 @@ impl StatusWorker {
                 broadcast.viewers.push(viewer);
             }
 
-            let Some(updated) = broadcast.update_on_blocking_thread().await else {
+            broadcast.drop_disconnected();
+            let of_peers = match &self.peers {
+                Some(peers) if broadcast.shows_traffic() => peers.ask(&StatusQuery::Traffic).await,
+                _ => PeerReplies::default(),
+            };
+
+            let Some(updated) = broadcast.update_on_blocking_thread(of_peers).await else {
                 // The runtime is shutting down.
                 return;
             };
@@ -259,9 +276,12 @@ struct StatusUpdate {
 impl Broadcast {
     /// Runs [`Self::update_viewers`], which reads the store's files, and returns the updated state.
     /// Returns `None` if the runtime shuts down first.
-    async fn update_on_blocking_thread(mut self: Box<Self>) -> Option<Box<Self>> {
+    async fn update_on_blocking_thread(
+        mut self: Box<Self>,
+        of_peers: PeerReplies<TrafficReport>,
+    ) -> Option<Box<Self>> {
         let task = tokio::task::spawn_blocking(move || {
-            self.update_viewers();
+            self.update_viewers(of_peers);
             self
         });
         unless_panicked(task.await)
@@ -272,8 +292,14 @@ impl Broadcast {
         self.viewers.retain(Viewer::is_connected);
     }
 
+    /// Returns whether any viewer gets counts. The public state has none.
+    fn shows_traffic(&self) -> bool {
+        let mut viewers = self.viewers.iter();
+        viewers.any(|viewer| viewer.access != Access::None)
+    }
+
     /// Takes a reading if there are viewers, and sends each what it lacks. Blocks.
-    fn update_viewers(&mut self) {
+    fn update_viewers(&mut self, of_peers: PeerReplies<TrafficReport>) {
         self.drop_disconnected();
         if self.viewers.is_empty() {
             self.last_reading = None;
@@ -287,7 +313,7 @@ impl Broadcast {
         let previous = self.last_reading.take();
         let current = self
             .last_reading
-            .insert(LastReading::new(self.collector.read()));
+            .insert(LastReading::new(self.collector.read(of_peers)));
         let update = match previous {
             Some(previous) => current.update_since(&previous, &self.viewers),
             None => StatusUpdate::default(),

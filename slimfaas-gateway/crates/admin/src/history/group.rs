@@ -90,6 +90,7 @@ impl History {
             members: overviews,
             last_wake: last_wake::of_members(members),
             woken_by: last_wake::waking_request(members),
+            missing_gateways: Vec::new(),
         };
         group.reason = if group.run_mode.is_dry() {
             describe_dry_run(&group, &outlook)

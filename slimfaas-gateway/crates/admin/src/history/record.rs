@@ -18,12 +18,9 @@ use slimfaas_scaler::decide::{Decision, Reason};
 use slimfaas_scaler::explain::{self, Concern, ExplainInput, Failure, ScaleCause};
 use slimfaas_store::state::queue::function::FunctionQueue;
 
-const ENTRIES_MAX: usize = 64;
+use crate::merge::{ENTRIES_MAX, is_repetition};
 
 const STEPS_MAX: usize = 256;
-
-/// Maximum gap between equal entries that are merged, in milliseconds.
-const MERGED_WITHIN_MS: u64 = 15 * 60 * 1000;
 
 /// Maximum text length in bytes; messages from the cluster may be long.
 const TEXT_MAX: usize = 300;
@@ -419,6 +416,27 @@ impl FunctionRecord {
         }
         self.cold_start = self.cold_start.or(previous.cold_start);
         self.enforce_limits();
+    }
+
+    /// Replaces the steps of the time that a peer's steps cover. The peer was running while this
+    /// gateway was not.
+    pub(super) fn adopt_steps(&mut self, of_peer: &[ReplicaStep]) {
+        let (Some(first), Some(last)) = (of_peer.first(), of_peer.last()) else {
+            return;
+        };
+
+        let own = std::mem::take(&mut self.steps);
+        let earlier = own.iter().filter(|step| step.at < first.at);
+        let later = own.iter().filter(|step| step.at > last.at);
+        for step in earlier.chain(of_peer).chain(later) {
+            self.push_step(*step);
+        }
+
+        // The last step must have the counts that this gateway has observed last.
+        if let Some(&present) = own.back() {
+            let at = present.at.max(last.at);
+            self.push_step(ReplicaStep { at, ..present });
+        }
     }
 
     /// Returns whether the function may need attention or has a reported problem, as a cheap pre-check.
@@ -840,13 +858,6 @@ fn common_annotations(spec: &FunctionSpec) -> [(&'static str, String); 4] {
         ("TimeoutSecondBeforeSetReplicasMin", idle_secs.to_string()),
         ("DefaultVisibility", visibility.to_owned()),
     ]
-}
-
-fn is_repetition(earlier: &HistoryEntry, later: &HistoryEntry) -> bool {
-    let is_same_event = earlier.kind == later.kind
-        && earlier.text == later.text
-        && earlier.details == later.details;
-    is_same_event && later.at.saturating_sub(earlier.at) <= MERGED_WITHIN_MS
 }
 
 fn entry_bytes(entry: &HistoryEntry) -> usize {

@@ -20,7 +20,8 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::{History, file};
+use super::{FunctionSteps, History, file};
+use crate::peers::{StatusPeers, StatusQuery};
 
 /// Name of the history file in the store's directory.
 const FILE: &str = "history";
@@ -40,6 +41,9 @@ const SWEEP_TICKS: u32 = 60;
 /// Ticks between saves, and between renewals of those uses: five minutes.
 const SAVE_TICKS: u32 = 300;
 
+/// The ticks at which a new gateway asks its peers for their steps, until one has answered.
+const ADOPTION_TICKS: [u32; 5] = [1, 3, 10, 30, 60];
+
 /// Maximum wait for the file to be read or written, as the disk may hang.
 const FILE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -49,15 +53,17 @@ impl History {
         self: Arc<Self>,
         orchestrator: Arc<dyn Orchestrator>,
         dir: Option<PathBuf>,
+        peers: Option<StatusPeers>,
         end: drain::Watch,
     ) -> BoxFuture<'static, ()> {
-        Box::pin(self.record_and_save(orchestrator, dir, end))
+        Box::pin(self.record_and_save(orchestrator, dir, peers, end))
     }
 
     async fn record_and_save(
         self: Arc<Self>,
         orchestrator: Arc<dyn Orchestrator>,
         dir: Option<PathBuf>,
+        peers: Option<StatusPeers>,
         mut end: drain::Watch,
     ) {
         let mut saver = HistorySaver {
@@ -67,6 +73,8 @@ impl History {
         saver.restore(&self).await;
 
         let mut scanner = QueueScanner::new(self.store.clone());
+        // Becomes `None` once a peer has answered.
+        let mut unasked_peers = peers;
         let mut tick_count = 0_u32;
         let mut next_tick = clock::now() + TICK;
         loop {
@@ -77,6 +85,9 @@ impl History {
                     next_tick = clock::now() + TICK;
                     tick_count = tick_count.wrapping_add(1);
                     self.tick(tick_count, &*orchestrator, &mut saver).await;
+                    if ADOPTION_TICKS.contains(&tick_count) {
+                        self.adopt_steps_of_peer(&mut unasked_peers).await;
+                    }
                 }
                 Some(()) = scanner.due() => scanner.scan(&self),
             }
@@ -84,6 +95,26 @@ impl History {
 
         self.sweep();
         saver.save(&self).await;
+    }
+
+    /// Takes over the replica changes that a peer has observed before this gateway started, so that
+    /// all dashboards show the same last hour and the same savings.
+    async fn adopt_steps_of_peer(&self, unasked_peers: &mut Option<StatusPeers>) {
+        let Some(peers) = unasked_peers else {
+            return;
+        };
+        let replies = peers.ask::<Vec<FunctionSteps>>(&StatusQuery::Steps).await;
+
+        // Another new gateway knows the least.
+        let histories = replies.received.into_iter().map(|(_, history)| history);
+        let longest = histories.max_by_key(|history| {
+            let lengths = history.iter().map(|function| function.steps.len());
+            lengths.sum::<usize>()
+        });
+        if let Some(history) = longest {
+            self.adopt_steps(&history);
+            *unasked_peers = None;
+        }
     }
 
     async fn tick(

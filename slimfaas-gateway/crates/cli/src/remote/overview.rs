@@ -16,7 +16,9 @@ use slimfaas_model::status::FunctionState;
 use slimfaas_scaler::explain::span;
 
 use crate::connection::GatewayConnection;
-use crate::output::{EMPTY_CELL, OutputOptions, cell, format_bytes, note, table};
+use crate::output::{
+    EMPTY_CELL, OutputOptions, cell, describe_missing_gateways, format_bytes, note, table,
+};
 use crate::received::Received;
 
 type ReceivedFunction = Received<FunctionOverview<Received<QueueOverview>>>;
@@ -233,6 +235,12 @@ pub(super) async fn fetch_state(gateway: &GatewayConnection) -> Result<ReceivedS
     }
 
     let mut state = message.event;
+    if let Some(summary) = &state.summary
+        && let Some(warning) = describe_missing_gateways(&summary.missing_gateways)
+    {
+        note(&warning);
+    }
+
     state
         .functions
         .retain(|function| gateway.shows(&function.namespace));

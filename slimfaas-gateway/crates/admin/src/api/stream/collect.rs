@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::Guard;
+use slimfaas_api::group::GroupOverview;
 use slimfaas_api::jobs::JobStatus;
 use slimfaas_api::stream::{Age, GatewayOverview, GatewayRole, QueueOverview};
 use slimfaas_coordination::PeerSilence;
@@ -28,10 +29,11 @@ use tokio::sync::watch;
 use super::rates::rounded;
 use super::reading::{FunctionRow, GatewayRow, StatusReading};
 use super::summary::summarize;
-use super::traffic::RecentTraffic;
+use super::traffic::{FunctionTraffic, OwnTraffic, TrafficReport};
 use crate::api::audience::Audience;
 use crate::api::job_views;
 use crate::history::History;
+use crate::peers::PeerReplies;
 
 /// Recheck interval for dependencies: those that are not functions change without a change of the
 /// registry.
@@ -72,7 +74,7 @@ pub struct StatusSources {
 
 pub(super) struct StatusCollector {
     sources: StatusSources,
-    traffic: RecentTraffic,
+    traffic: Arc<OwnTraffic>,
     unmet_dependencies: Vec<(FunctionId, Problem)>,
     dependencies_expire_at: Instant,
     jobs: Arc<[JobStatus]>,
@@ -83,10 +85,10 @@ pub(super) struct StatusCollector {
 }
 
 impl StatusCollector {
-    pub(super) fn new(sources: StatusSources) -> Self {
+    pub(super) fn new(sources: StatusSources, traffic: Arc<OwnTraffic>) -> Self {
         Self {
             sources,
-            traffic: RecentTraffic::new(),
+            traffic,
             unmet_dependencies: Vec::new(),
             dependencies_expire_at: clock::now(),
             jobs: Arc::default(),
@@ -96,15 +98,18 @@ impl StatusCollector {
         }
     }
 
-    /// Reads the request counters. This continues without viewers, so that the first one sees
-    /// correct rates.
-    pub(super) fn sample_traffic(&mut self) {
-        self.traffic.sample(&self.sources.registry.view());
+    pub(super) fn sample_traffic(&self) {
+        self.traffic.sample();
     }
 
-    /// Reads the current state of all functions, jobs and gateways. Blocks.
-    pub(super) fn read(&mut self) -> StatusReading {
-        self.sample_traffic();
+    /// Reads the current state of all functions, jobs and gateways, and adds the traffic through the
+    /// peers. Blocks.
+    pub(super) fn read(&mut self, of_peers: PeerReplies<TrafficReport>) -> StatusReading {
+        let mut traffic = self.traffic.report();
+        for (_, report) in of_peers.received {
+            traffic.add(report);
+        }
+
         let now = clock::now();
         let view = Guard::into_inner(self.sources.registry.view());
         self.refresh_dependencies(&view, now);
@@ -114,17 +119,18 @@ impl StatusCollector {
         let mut functions = Vec::new();
         for function in view.functions() {
             let queue = queues.remove(&function.id);
-            functions.push(self.function_row(function, queue));
+            functions.push(self.function_row(function, queue, &traffic));
         }
 
         let groups = view
             .groups()
             .values()
-            .filter_map(|members| self.sources.history.explain_group(members))
+            .filter_map(|members| self.group_overview(members, &traffic))
             .collect();
 
-        let edges = self.traffic.edges(&view);
-        let summary = summarize(&functions, &edges, &self.traffic, now);
+        let now_ms = clock::unix_millis();
+        let edges = traffic.edges(now_ms);
+        let summary = summarize(&functions, &edges, &traffic, of_peers.missing, now_ms);
         StatusReading {
             functions,
             groups,
@@ -169,8 +175,29 @@ impl StatusCollector {
         self.jobs_runs = runs;
     }
 
-    fn function_row(&self, function: &Arc<Function>, queue: Option<QueueOverview>) -> FunctionRow {
+    fn group_overview(
+        &self,
+        members: &[Arc<Function>],
+        traffic: &TrafficReport,
+    ) -> Option<GroupOverview> {
+        let mut group = self.sources.history.explain_group(members)?;
+
+        let used = members
+            .iter()
+            .filter_map(|member| traffic.function(&member.id));
+        group.relayed_connections = used.map(|member| member.relayed_connections).sum();
+        Some(group)
+    }
+
+    fn function_row(
+        &self,
+        function: &Arc<Function>,
+        queue: Option<QueueOverview>,
+        traffic: &TrafficReport,
+    ) -> FunctionRow {
         let id = &function.id;
+        let unused = FunctionTraffic::default();
+        let traffic = traffic.function(id).unwrap_or(&unused);
         let history = &self.sources.history;
         let calls = function.live.calls.total();
         let unmet = self
@@ -181,13 +208,13 @@ impl StatusCollector {
         FunctionRow {
             function: Arc::clone(function),
             now_ms: clock::unix_millis(),
-            protection: function.live.protection.generation(),
+            protection: traffic.protection,
             explanation: history.explain(function),
             unmet_dependencies: unmet.map(|(_, problem)| problem.clone()).collect(),
             in_flight: calls.in_flight,
             waiting: calls.waiting,
-            rates: self.traffic.function_rates(id),
-            cold_start: history.cold_start(id),
+            rates: traffic.requests.rates(),
+            cold_start: traffic.cold_start,
             steps: history.steps(id),
             queue,
         }

@@ -1,7 +1,9 @@
 //! Rates of counters that only grow, over about the last half minute. Pure.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use slimfaas_model::stats::BUCKETS_MICROS;
 
 /// Time constant of the exponential decay: counts of this age have a weight of 1/e.
@@ -12,6 +14,9 @@ const BUCKETS: usize = BUCKETS_MICROS.len() + 1;
 
 /// Requests per second below which a function counts as quiet: one in about three minutes.
 const QUIET_RATE: f64 = 0.005;
+
+/// Decimals of the rates that gateways add up. The rate of a quiet function soon rounds to zero.
+const SENT_DECIMALS: i32 = 5;
 
 /// The time that recent counts cover. All counters are read together.
 #[derive(Clone, Copy, Debug, Default)]
@@ -91,23 +96,45 @@ impl RecentRequests {
         new
     }
 
-    /// Adds the recent requests of another function.
-    pub(super) fn add(&mut self, other: &Self) {
-        for (sum, one) in self.durations.iter_mut().zip(&other.durations) {
-            sum.recent += one.recent;
+    pub(super) fn histogram(&self, window: RateWindow) -> RequestHistogram {
+        let mut histogram = RequestHistogram::default();
+        for (bucket, count) in self.durations.iter().enumerate() {
+            let rate = rounded(window.per_second(count.recent), SENT_DECIMALS);
+            if rate > 0.0 {
+                histogram.buckets.insert(bucket, rate);
+            }
         }
-        self.errors.recent += other.errors.recent;
+        histogram.errors = rounded(window.per_second(self.errors.recent), SENT_DECIMALS);
+        histogram
+    }
+}
+
+/// Requests per second by duration. Unlike [`RequestRates`], these can be added up.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct RequestHistogram {
+    /// The rates above zero, by their index in [`BUCKETS_MICROS`].
+    buckets: BTreeMap<usize, f64>,
+    errors: f64,
+}
+
+impl RequestHistogram {
+    /// Adds the requests of another function or gateway.
+    pub(super) fn add(&mut self, other: &Self) {
+        for (bucket, rate) in &other.buckets {
+            *self.buckets.entry(*bucket).or_default() += rate;
+        }
+        self.errors += other.errors;
     }
 
-    pub(super) fn rates(&self, window: RateWindow) -> RequestRates {
-        let requests: f64 = self.durations.iter().map(|count| count.recent).sum();
-        if window.per_second(requests) < QUIET_RATE {
+    pub(super) fn rates(&self) -> RequestRates {
+        let requests: f64 = self.buckets.values().sum();
+        if requests < QUIET_RATE {
             return RequestRates::default();
         }
 
         RequestRates {
-            per_second: rounded(window.per_second(requests), 2),
-            error_ratio: rounded((self.errors.recent / requests).min(1.0), 3),
+            per_second: rounded(requests, 2),
+            error_ratio: rounded((self.errors / requests).min(1.0), 3),
             p95_ms: Some(self.quantile(0.95 * requests)),
         }
     }
@@ -117,14 +144,15 @@ impl RecentRequests {
         let mut faster_requests = 0.0;
         let mut lower_micros = 0;
 
-        for (bucket, upper_micros) in self.durations.iter().zip(BUCKETS_MICROS) {
-            if faster_requests + bucket.recent >= rank {
+        for (bucket, upper_micros) in BUCKETS_MICROS.into_iter().enumerate() {
+            let rate = self.buckets.get(&bucket).copied().unwrap_or_default();
+            if faster_requests + rate >= rank {
                 // Linear interpolation within the bucket, as in Prometheus.
-                let fraction = (rank - faster_requests) / bucket.recent;
+                let fraction = (rank - faster_requests) / rate;
                 let micros = lower_micros as f64 + fraction * (upper_micros - lower_micros) as f64;
                 return (micros / 1000.0).round() as u64;
             }
-            faster_requests += bucket.recent;
+            faster_requests += rate;
             lower_micros = upper_micros;
         }
 
@@ -146,16 +174,37 @@ impl RecentCalls {
         self.errors.update(errors, window);
     }
 
-    pub(super) fn per_second(&self, window: RateWindow) -> f64 {
-        rounded(window.per_second(self.calls.recent), 2)
+    pub(super) fn rates(&self, window: RateWindow) -> CallRates {
+        CallRates {
+            calls: rounded(window.per_second(self.calls.recent), SENT_DECIMALS),
+            errors: rounded(window.per_second(self.errors.recent), SENT_DECIMALS),
+        }
+    }
+}
+
+/// Calls and failed calls per second.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct CallRates {
+    calls: f64,
+    errors: f64,
+}
+
+impl CallRates {
+    pub(super) fn add(&mut self, other: Self) {
+        self.calls += other.calls;
+        self.errors += other.errors;
+    }
+
+    pub(super) fn per_second(self) -> f64 {
+        rounded(self.calls, 2)
     }
 
     /// Returns the fraction of calls that failed; 0 once the rate has decayed to nothing.
-    pub(super) fn error_ratio(&self, window: RateWindow) -> f64 {
-        if self.per_second(window) == 0.0 {
+    pub(super) fn error_ratio(self) -> f64 {
+        if self.per_second() == 0.0 {
             return 0.0;
         }
-        rounded((self.errors.recent / self.calls.recent).min(1.0), 3)
+        rounded((self.errors / self.calls).min(1.0), 3)
     }
 }
 
@@ -184,14 +233,14 @@ mod tests {
             let errors = requests.errors.total + per_second / 10;
             requests.update(&totals, errors, *window);
         }
-        requests.rates(*window)
+        requests.histogram(*window).rates()
     }
 
     #[test]
     fn follows_the_rate_and_forgets_it() {
         let mut requests = RecentRequests::default();
         let mut window = RateWindow::default();
-        assert_eq!(requests.rates(window), RequestRates::default());
+        assert_eq!(requests.histogram(window).rates(), RequestRates::default());
 
         let expected = RequestRates {
             per_second: 100.0,
@@ -222,7 +271,7 @@ mod tests {
         calls.update(1_000_000, 0, window);
         calls.update(10, 5, window);
 
-        assert!(calls.per_second(window) > 0.0);
+        assert!(calls.rates(window).per_second() > 0.0);
     }
 
     #[test]
@@ -234,14 +283,14 @@ mod tests {
     fn sums_functions() {
         let mut window = RateWindow::default();
         let mut one = RecentRequests::default();
-        let mut all = RecentRequests::default();
+        let mut all = RequestHistogram::default();
         after(10, 50, &mut one, &mut window);
 
-        all.add(&one);
-        all.add(&one);
+        all.add(&one.histogram(window));
+        all.add(&one.histogram(window));
 
         assert_eq!(
-            all.rates(window),
+            all.rates(),
             RequestRates {
                 per_second: 100.0,
                 error_ratio: 0.1,

@@ -2,11 +2,10 @@
 
 use slimfaas_api::stream::{Age, CallEdge, QueueOverview, StatusSummary};
 use slimfaas_model::status::FunctionState;
-use slimfaas_platform::clock::Instant;
 
 use super::rates::rounded;
 use super::reading::FunctionRow;
-use super::traffic::{OUTSIDE, RecentTraffic};
+use super::traffic::{OUTSIDE, TrafficReport};
 use crate::history::SleepTime;
 
 const MINUTE_SECS: f64 = 60.0;
@@ -18,8 +17,9 @@ const POD_HOURS_DECIMALS: i32 = 1;
 pub(super) fn summarize(
     rows: &[FunctionRow],
     edges: &[CallEdge],
-    traffic: &RecentTraffic,
-    now: Instant,
+    traffic: &TrafficReport,
+    missing_gateways: Vec<String>,
+    now_ms: u64,
 ) -> StatusSummary {
     let ready = rows.iter().filter(|row| row.function.replicas_up() > 0);
     let needing_attention = rows
@@ -47,7 +47,8 @@ pub(super) fn summarize(
         saved_pod_hours: rounded(saved_pod_hours, POD_HOURS_DECIMALS),
         saved_requests: rows.iter().map(|row| row.function.saved_requests()).sum(),
         asleep_ratio: ratio(sleep.asleep_secs as f64, sleep.total_secs as f64),
-        requests: traffic.rates_last_hour(now),
+        requests: traffic.rates_last_hour(now_ms),
+        missing_gateways,
     }
 }
 

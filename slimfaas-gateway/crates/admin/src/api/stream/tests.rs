@@ -290,7 +290,7 @@ impl Scene {
             interval: Duration::from_secs(1),
             ..DashboardOptions::default()
         };
-        let (stream, worker) = status_channel(sources, &options);
+        let (stream, worker) = status_channel(sources, None, &options);
 
         Self {
             registry,
@@ -320,7 +320,7 @@ impl Scene {
     }
 
     fn tick(&mut self) {
-        self.broadcast.update_viewers();
+        self.broadcast.update_viewers(PeerReplies::default());
     }
 }
 

@@ -1,161 +1,254 @@
-//! Samples the request counters of all functions, and derives recent rates from them.
+//! The recent traffic of functions. [`OwnTraffic`] samples this gateway's counters, and a
+//! [`TrafficReport`] has the rates of one gateway or the sum of all.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::mem;
-use std::time::Duration;
+use std::sync::Arc;
 
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use slimfaas_api::stream::{Age, CallEdge};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::time::duration::millis;
 use slimfaas_platform::clock::{self, Instant, Tick};
+use slimfaas_registry::Registry;
+use slimfaas_registry::start::StartReceipt;
 use slimfaas_registry::stats::edges::CallSource;
 use slimfaas_registry::view::{Function, View};
 
-use super::rates::{RateWindow, RecentCalls, RecentRequests, RequestRates, rounded};
+use super::rates::{
+    CallRates, RateWindow, RecentCalls, RecentRequests, RequestHistogram, RequestRates, rounded,
+};
+use crate::history::History;
 
 /// The source of an edge whose callers are not workloads of the cluster.
 pub(super) const OUTSIDE: &str = "outside";
 
-const PERIOD: Duration = Duration::from_secs(150);
-const PERIODS_PER_HOUR: usize = 24;
+/// Length of a period in the chart of the last hour. Periods are numbered from the Unix epoch, so
+/// that those of all gateways match.
+const PERIOD_MS: u64 = 150_000;
+const PERIODS_PER_HOUR: u64 = 24;
 
-/// The recent traffic through this gateway.
-pub(super) struct RecentTraffic {
-    window: RateWindow,
-    last_sample: Option<Instant>,
-    functions: BTreeMap<FunctionId, FunctionTraffic>,
-    /// The completed periods of the last hour, oldest first.
-    past_periods: VecDeque<PeriodCounts>,
-    period: PeriodCounts,
-    period_start: Instant,
+/// The traffic through this gateway.
+pub(crate) struct OwnTraffic {
+    registry: Arc<Registry>,
+    history: Arc<History>,
+    recent: Mutex<RecentTraffic>,
 }
 
 #[derive(Default)]
-struct FunctionTraffic {
+struct RecentTraffic {
+    window: RateWindow,
+    last_sample: Option<Instant>,
+    functions: BTreeMap<FunctionId, RecentFunction>,
+    /// The periods of the last hour by their number, including the current one.
+    periods: BTreeMap<u64, PeriodCounts>,
+}
+
+#[derive(Default)]
+struct RecentFunction {
     requests: RecentRequests,
     callers: BTreeMap<CallSource, RecentCalls>,
 }
 
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
 struct PeriodCounts {
     requests: u64,
     cold_starts: u64,
 }
 
 impl PeriodCounts {
-    fn request_rate(self, duration: Duration) -> f64 {
-        rounded(self.requests as f64 / duration.as_secs_f64().max(1.0), 1)
+    fn add(&mut self, other: Self) {
+        self.requests += other.requests;
+        self.cold_starts += other.cold_starts;
+    }
+}
+
+/// The recent traffic through one or more gateways.
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct TrafficReport {
+    /// The functions that were used, by `namespace/name`.
+    functions: BTreeMap<String, FunctionTraffic>,
+    /// The periods of the last hour, by their number.
+    periods: BTreeMap<u64, PeriodCounts>,
+}
+
+/// The facts about a function that depend on the gateway through which it was called.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct FunctionTraffic {
+    pub(super) requests: RequestHistogram,
+    /// The calls by the name of their source.
+    callers: BTreeMap<String, CallerTraffic>,
+    pub(super) cold_start: Option<StartReceipt>,
+    /// A number that changes with the protection status, and with each denial.
+    pub(super) protection: u64,
+    pub(super) relayed_connections: u32,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+struct CallerTraffic {
+    rates: CallRates,
+    /// Time of the last call, in Unix milliseconds.
+    last_ms: u64,
+}
+
+impl OwnTraffic {
+    pub(super) fn new(registry: &Arc<Registry>, history: &Arc<History>) -> Self {
+        Self {
+            registry: Arc::clone(registry),
+            history: Arc::clone(history),
+            recent: Mutex::default(),
+        }
+    }
+
+    /// Reads the counters. This continues without viewers, so that the first one sees correct rates.
+    pub(super) fn sample(&self) {
+        self.recent.lock().sample(&self.registry.view());
+    }
+
+    /// Reads the counters, and returns the present rates. Takes time for each function.
+    pub(crate) fn report(&self) -> TrafficReport {
+        let view = Arc::clone(&self.registry.view());
+        let mut recent = self.recent.lock();
+        recent.sample(&view);
+
+        let mut functions = BTreeMap::new();
+        for function in view.iter() {
+            let traffic = FunctionTraffic {
+                cold_start: self.history.cold_start(&function.id),
+                protection: function.live.protection.generation(),
+                relayed_connections: function.live.direct.relayed.get(),
+                ..recent.rates_of(function)
+            };
+            if traffic != FunctionTraffic::default() {
+                functions.insert(function.id.to_string(), traffic);
+            }
+        }
+
+        TrafficReport {
+            functions,
+            periods: recent.periods.clone(),
+        }
     }
 }
 
 impl RecentTraffic {
-    pub(super) fn new() -> Self {
-        Self {
-            window: RateWindow::default(),
-            last_sample: None,
-            functions: BTreeMap::new(),
-            past_periods: VecDeque::new(),
-            period: PeriodCounts::default(),
-            period_start: clock::now(),
-        }
-    }
-
     /// Reads the counters, and forgets the functions and callers that no longer have any.
-    pub(super) fn sample(&mut self, view: &View) {
+    fn sample(&mut self, view: &View) {
         let now = clock::now();
         let elapsed = now.saturating_duration_since(self.last_sample.unwrap_or(now));
         self.window.advance(elapsed);
         self.last_sample = Some(now);
 
+        let mut counts = PeriodCounts::default();
         let mut previous = mem::take(&mut self.functions);
         for function in view.iter().filter(|function| function.live.was_used()) {
-            let mut traffic = previous.remove(&function.id).unwrap_or_default();
-            self.sample_function(function, &mut traffic);
-            self.functions.insert(function.id.clone(), traffic);
+            let mut recent = previous.remove(&function.id).unwrap_or_default();
+            counts.add(recent.sample(function, self.window));
+            self.functions.insert(function.id.clone(), recent);
         }
 
-        if now.saturating_duration_since(self.period_start) >= PERIOD {
-            self.start_period(now);
-        }
+        let period = clock::unix_millis() / PERIOD_MS;
+        self.periods.entry(period).or_default().add(counts);
+        self.periods
+            .retain(|number, _| period.abs_diff(*number) < PERIODS_PER_HOUR);
     }
 
-    fn sample_function(&mut self, function: &Function, traffic: &mut FunctionTraffic) {
-        let stats = &function.live.stats;
-        let [.., server_errors] = stats.statuses.read();
-        let durations = stats.durations.read();
-
-        let new_requests = traffic
-            .requests
-            .update(&durations, server_errors, self.window);
-        let new_cold_starts = traffic.requests.update_cold_starts(stats.cold_starts());
-        self.period.requests += new_requests;
-        self.period.cold_starts += new_cold_starts;
-
-        let mut previous = mem::take(&mut traffic.callers);
-        for totals in stats.callers.read() {
-            let mut recent = previous.remove(&totals.source).unwrap_or_default();
-            recent.update(totals.calls, totals.errors, self.window);
-            traffic.callers.insert(totals.source, recent);
-        }
-    }
-
-    fn start_period(&mut self, now: Instant) {
-        self.past_periods.push_back(self.period);
-        self.period = PeriodCounts::default();
-        self.period_start = now;
-
-        // The current period is part of the hour too.
-        if self.past_periods.len() >= PERIODS_PER_HOUR {
-            self.past_periods.pop_front();
-        }
-    }
-
-    pub(super) fn function_rates(&self, id: &FunctionId) -> RequestRates {
-        match self.functions.get(id) {
-            Some(traffic) => traffic.requests.rates(self.window),
-            None => RequestRates::default(),
-        }
-    }
-
-    pub(super) fn total_rates(&self) -> RequestRates {
-        let mut total = RecentRequests::default();
-        for traffic in self.functions.values() {
-            total.add(&traffic.requests);
-        }
-        total.rates(self.window)
-    }
-
-    pub(super) fn cold_starts_last_hour(&self) -> u64 {
-        let periods = self.past_periods.iter().chain([&self.period]);
-        periods.map(|period| period.cold_starts).sum()
-    }
-
-    /// Returns the requests per second of each period, oldest first.
-    pub(super) fn rates_last_hour(&self, now: Instant) -> Vec<f64> {
-        let elapsed = now.saturating_duration_since(self.period_start);
-        self.past_periods
-            .iter()
-            .map(|period| period.request_rate(PERIOD))
-            .chain([self.period.request_rate(elapsed)])
-            .collect()
-    }
-
-    /// Returns the traffic of each caller to each function, sorted.
-    pub(super) fn edges(&self, view: &View) -> Vec<CallEdge> {
+    fn rates_of(&self, function: &Function) -> FunctionTraffic {
+        let Some(recent) = self.functions.get(&function.id) else {
+            return FunctionTraffic::default();
+        };
         let now_ms = clock::unix_millis();
         let now = Tick::of(clock::now());
 
+        let mut callers = BTreeMap::new();
+        for calls in function.live.stats.callers.read() {
+            let recent_calls = recent.callers.get(&calls.source).copied();
+            let traffic = CallerTraffic {
+                rates: recent_calls.unwrap_or_default().rates(self.window),
+                last_ms: now_ms.saturating_sub(millis(calls.last.until(now))),
+            };
+            callers.insert(source_name(&calls.source), traffic);
+        }
+
+        FunctionTraffic {
+            requests: recent.requests.histogram(self.window),
+            callers,
+            ..FunctionTraffic::default()
+        }
+    }
+}
+
+impl RecentFunction {
+    /// Reads the function's counters, and returns their increase.
+    fn sample(&mut self, function: &Function, window: RateWindow) -> PeriodCounts {
+        let stats = &function.live.stats;
+
+        let mut previous = mem::take(&mut self.callers);
+        for totals in stats.callers.read() {
+            let mut recent = previous.remove(&totals.source).unwrap_or_default();
+            recent.update(totals.calls, totals.errors, window);
+            self.callers.insert(totals.source, recent);
+        }
+
+        let [.., server_errors] = stats.statuses.read();
+        let durations = stats.durations.read();
+        PeriodCounts {
+            requests: self.requests.update(&durations, server_errors, window),
+            cold_starts: self.requests.update_cold_starts(stats.cold_starts()),
+        }
+    }
+}
+
+impl TrafficReport {
+    /// Adds the traffic through another gateway.
+    pub(super) fn add(&mut self, other: Self) {
+        for (name, traffic) in other.functions {
+            self.functions.entry(name).or_default().add(traffic);
+        }
+        for (number, counts) in other.periods {
+            self.periods.entry(number).or_default().add(counts);
+        }
+    }
+
+    /// Returns `None` if the function was not used.
+    pub(super) fn function(&self, id: &FunctionId) -> Option<&FunctionTraffic> {
+        self.functions.get(&id.to_string())
+    }
+
+    pub(super) fn total_rates(&self) -> RequestRates {
+        let mut total = RequestHistogram::default();
+        for traffic in self.functions.values() {
+            total.add(&traffic.requests);
+        }
+        total.rates()
+    }
+
+    pub(super) fn cold_starts_last_hour(&self) -> u64 {
+        self.periods.values().map(|period| period.cold_starts).sum()
+    }
+
+    /// Returns the requests per second of each period, oldest first.
+    pub(super) fn rates_last_hour(&self, now_ms: u64) -> Vec<f64> {
+        let rates = self.periods.iter().map(|(number, counts)| {
+            let elapsed_ms = now_ms.saturating_sub(number * PERIOD_MS);
+            let seconds = elapsed_ms.clamp(1000, PERIOD_MS) as f64 / 1000.0;
+            rounded(counts.requests as f64 / seconds, 1)
+        });
+        rates.collect()
+    }
+
+    /// Returns the traffic of each caller to each function, sorted.
+    pub(super) fn edges(&self, now_ms: u64) -> Vec<CallEdge> {
         let mut edges = Vec::new();
-        for function in view.iter().filter(|function| function.live.was_used()) {
-            for calls in function.live.stats.callers.read() {
-                let recent = self.recent_calls(&function.id, &calls.source);
-                let age_ms = millis(calls.last.until(now));
+        for (target, traffic) in &self.functions {
+            for (source, calls) in &traffic.callers {
                 edges.push(CallEdge {
-                    source: source_name(&calls.source),
-                    target: function.id.to_string(),
-                    requests_per_second: recent.per_second(self.window),
-                    error_ratio: recent.error_ratio(self.window),
-                    last_seconds: Age::new(now_ms.saturating_sub(age_ms), now_ms),
+                    source: source.clone(),
+                    target: target.clone(),
+                    requests_per_second: calls.rates.per_second(),
+                    error_ratio: calls.rates.error_ratio(),
+                    last_seconds: Age::new(calls.last_ms, now_ms),
                 });
             }
         }
@@ -163,12 +256,22 @@ impl RecentTraffic {
         edges.sort_by(|left, right| edge_key(left).cmp(&edge_key(right)));
         edges
     }
+}
 
-    fn recent_calls(&self, id: &FunctionId, source: &CallSource) -> RecentCalls {
-        self.functions
-            .get(id)
-            .and_then(|traffic| traffic.callers.get(source).copied())
-            .unwrap_or_default()
+impl FunctionTraffic {
+    fn add(&mut self, other: Self) {
+        self.requests.add(&other.requests);
+        self.protection = self.protection.wrapping_add(other.protection);
+        self.relayed_connections += other.relayed_connections;
+
+        let cold_starts = self.cold_start.into_iter().chain(other.cold_start);
+        self.cold_start = cold_starts.max_by_key(|start| (start.at, start.waited.total()));
+
+        for (source, calls) in other.callers {
+            let sum = self.callers.entry(source).or_default();
+            sum.rates.add(calls.rates);
+            sum.last_ms = sum.last_ms.max(calls.last_ms);
+        }
     }
 }
 

@@ -7,6 +7,7 @@ use slimfaas_registry::{FunctionReport, Registry};
 use slimfaas_scaler::decide::Reason;
 
 use super::*;
+use crate::merge::MERGED_WITHIN_MS;
 
 /// One function and its record, with a simulated clock.
 struct Fixture {
@@ -368,5 +369,26 @@ fn keeps_why_a_pod_was_not_frozen() {
             "Not frozen (it uses devices)",
             "Scaled from 1 to 0 (it is not in use)"
         ]
+    );
+}
+
+#[test]
+fn a_peers_steps_fill_the_time_in_which_the_gateway_was_down() {
+    let steps = |changes: &[(u32, u16)]| -> Vec<ReplicaStep> {
+        let steps = changes
+            .iter()
+            .map(|&(at, replicas)| (at, replicas, replicas, false));
+        steps.map(ReplicaStep::from).collect()
+    };
+    let mut record = FunctionRecord::default();
+    for step in steps(&[(10, 1), (21, 0), (500, 2)]) {
+        record.push_step(step);
+    }
+
+    record.adopt_steps(&steps(&[(20, 0), (100, 1), (200, 2)]));
+
+    assert_eq!(
+        record.steps(),
+        steps(&[(10, 1), (20, 0), (100, 1), (200, 2)])
     );
 }

@@ -1,0 +1,157 @@
+//! Asks the other gateways what they have observed, so that any gateway answers for all.
+//!
+//! Each gateway counts only the calls that pass through it. Nothing is exchanged until a user looks,
+//! and a gateway that does not answer is named as missing. `api::peer_service` has the other end.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::join_all;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use slimfaas_coordination::PeerServices;
+use slimfaas_model::net::peer::Peer;
+use slimfaas_peer::{CallError, CallKind, PeerClient};
+use slimfaas_platform::clock::{self, Instant};
+use tokio::sync::{Semaphore, watch};
+
+use crate::merge::CallCounters;
+
+/// Maximum wait for a reply, which normally takes milliseconds.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Concurrent queries for callers without a token. Each reply takes room on the connection that also
+/// carries Raft's entries and body files.
+const TENANT_QUERIES_MAX: usize = 2;
+
+/// Maximum wait for one of those permits.
+const PERMIT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A query to a peer. Queries and replies are JSON, like the API that they serve.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum StatusQuery {
+    /// The recent traffic of all functions.
+    Traffic,
+    /// The replica changes of all functions.
+    Steps,
+    /// The history of one function.
+    History { namespace: String, name: String },
+    /// The state of the group of one member.
+    Group { namespace: String, member: String },
+}
+
+/// The replies to one query.
+pub(crate) struct PeerReplies<T> {
+    /// Each reply with the name of its gateway, sorted by that name.
+    pub(crate) received: Vec<(Arc<str>, T)>,
+    /// The names of the gateways that have not answered.
+    pub(crate) missing: Vec<String>,
+}
+
+impl<T> Default for PeerReplies<T> {
+    fn default() -> Self {
+        Self {
+            received: Vec::new(),
+            missing: Vec::new(),
+        }
+    }
+}
+
+/// The other gateways, as sources of the status. Cheap to clone.
+#[derive(Clone)]
+pub struct StatusPeers {
+    pub(crate) own_name: Arc<str>,
+    pub(crate) counters: CallCounters,
+    client: PeerClient,
+    membership: watch::Receiver<Arc<[Peer]>>,
+    tenant_permits: Arc<Semaphore>,
+}
+
+impl StatusPeers {
+    /// Creates the peers of the gateway `own_name`.
+    pub fn new(own_name: &str, services: &PeerServices) -> Self {
+        let counters = if services.shares_registry() {
+            CallCounters::Shared
+        } else {
+            CallCounters::PerGateway
+        };
+
+        Self {
+            own_name: own_name.into(),
+            counters,
+            client: services.network().client(),
+            membership: services.membership(),
+            tenant_permits: Arc::new(Semaphore::new(TENANT_QUERIES_MAX)),
+        }
+    }
+
+    /// Asks all peers, for a worker or an operator.
+    pub(crate) async fn ask<T: DeserializeOwned>(&self, query: &StatusQuery) -> PeerReplies<T> {
+        let request = Bytes::from(serde_json::to_vec(query).expect("a query is valid JSON"));
+        let deadline = clock::now() + REPLY_TIMEOUT;
+        let peers = self.others();
+        let calls = peers
+            .iter()
+            .map(|peer| self.call(peer.address, request.clone(), deadline));
+
+        let mut replies = PeerReplies::default();
+        for (peer, answer) in peers.iter().zip(join_all(calls).await) {
+            match answer {
+                Ok(answer) => replies.received.push((Arc::clone(&peer.name), answer)),
+                Err(error) => {
+                    tracing::debug!(peer = %peer.name, %error, "failed to get the status of a peer");
+                    replies.missing.push(peer.name.to_string());
+                }
+            }
+        }
+        replies
+    }
+
+    /// Asks all peers for a caller without a token. All count as missing if no permit becomes free.
+    pub(crate) async fn ask_for_tenant<T: DeserializeOwned>(
+        &self,
+        query: &StatusQuery,
+    ) -> PeerReplies<T> {
+        match tokio::time::timeout(PERMIT_TIMEOUT, self.tenant_permits.acquire()).await {
+            Ok(_permit) => self.ask(query).await,
+            Err(_elapsed) => PeerReplies {
+                received: Vec::new(),
+                missing: self
+                    .others()
+                    .iter()
+                    .map(|peer| peer.name.to_string())
+                    .collect(),
+            },
+        }
+    }
+
+    /// Retenant_permits the other gateways, sorted by name.
+    fn others(&self) -> Vec<Peer> {
+        let mut peers = self.membership.borrow().to_vec();
+        peers.retain(|peer| peer.name != self.own_name);
+        peers.sort_by(|one, other| one.name.cmp(&other.name));
+        peers
+    }
+
+    async fn call<T: DeserializeOwned>(
+        &self,
+        address: SocketAddr,
+        request: Bytes,
+        deadline: Instant,
+    ) -> Result<T, StatusReplyError> {
+        let calling = self
+            .client
+            .call(address, CallKind::Status, request, deadline);
+        Ok(serde_json::from_slice(&calling.await?)?)
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+enum StatusReplyError {
+    #[error(transparent)]
+    Call(#[from] CallError),
+    #[error("invalid answer: {0}")]
+    Invalid(#[from] serde_json::Error),
+}

@@ -59,6 +59,7 @@ mod e2e {
     mod namespaces;
     mod new_nodes;
     mod node_loss;
+    mod operations;
     mod outage;
     mod owners;
     mod permissions;

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::LogIdOptionExt;
@@ -50,6 +51,11 @@ pub(super) async fn register_process(context: StoreContext) {
     let mut process_id = context.shared.process.id.subscribe();
 
     loop {
+        // A stopping process would be assigned deliveries, which then wait until it is declared dead.
+        if context.shared.process.has_left.load(Ordering::Relaxed) {
+            return std::future::pending().await;
+        }
+
         let process = *process_id.borrow_and_update();
         if peers.borrow_and_update().contains(&process) {
             // Registered: there is nothing to do until the process gets a new incarnation or is

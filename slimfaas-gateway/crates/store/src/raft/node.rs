@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -442,7 +442,9 @@ impl StoreNode {
     /// empty volume.
     async fn hand_over(&self) {
         let context = &self.context;
-        let me = *context.shared.process.id.borrow();
+        let process = &context.shared.process;
+        process.has_left.store(true, Ordering::Relaxed);
+        let me = *process.id.borrow();
         // If this fails, the leader declares the process dead a few seconds later.
         let _ = context
             .command(Command::PeerDown(me), PEER_DOWN_TIMEOUT)

@@ -491,7 +491,7 @@ impl Store {
         }
     }
 
-    fn shared(&self) -> &StoreShared {
+    pub(super) fn shared(&self) -> &StoreShared {
         &self.inner.shared
     }
 

@@ -320,6 +320,20 @@ async fn a_stopping_leader_leaves_a_successor() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_stopped_leader_is_assigned_no_more_deliveries() {
+    let (mut cluster, _disks) = start_with_disks(Duration::from_millis(5)).await;
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let leader = cluster.leader().await;
+
+    cluster.stop(&leader).await;
+    time_to_commit(&cluster, &leader).await;
+
+    let successor = cluster.leader().await;
+    let registered = cluster.store(&successor).shared().peers.borrow().len();
+    assert_eq!(registered, 2);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_leader_that_has_removed_itself_does_not_lead_after_a_restart() {
     let mut cluster = StoreCluster::new();
     let disks = ["a", "b", "c"].map(|name| (name, SimulatedDisk::default()));

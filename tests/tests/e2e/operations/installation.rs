@@ -33,6 +33,9 @@ const INSTALLATION: &str = "example.com/installation";
 /// Maximum time for replacing all gateways, each of which waits for its long calls.
 const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(900);
 
+/// Further pause between two polls, so that six installations do not overload the API server.
+const POLL_PAUSE: Duration = Duration::from_secs(2);
+
 /// The parts that all installations use.
 pub(super) struct SharedCluster<'a> {
     pub(super) agents: Mutex<&'a Agents>,
@@ -190,6 +193,7 @@ impl<'a> Installation<'a> {
             .kubectl(&["rollout", "restart", "deployments"])?;
 
         wait("the old pods are gone", TIMEOUT, || {
+            std::thread::sleep(POLL_PAUSE);
             for function in FUNCTIONS {
                 let deployment = self.fixture.get("deployment", function.name())?;
                 let annotations = &deployment["spec"]["template"]["metadata"]["annotations"];
@@ -218,7 +222,7 @@ impl<'a> Installation<'a> {
     /// Waits until exactly the requested gateways exist, and all are ready and up to date.
     fn wait_for_gateways(&self) -> Result<()> {
         wait("the gateways are replaced", ROLLOUT_TIMEOUT, || {
-            std::thread::sleep(Duration::from_secs(1));
+            std::thread::sleep(POLL_PAUSE);
             let set = self.fixture.get("statefulset", "slimfaas")?;
             let status = &set["status"];
             ensure!(status["observedGeneration"] == set["metadata"]["generation"]);
@@ -249,6 +253,8 @@ fn annotations(function: TestFunction) -> Value {
             "SlimFaas/ReplicasMin": "2",
             "SlimFaas/ReplicasAtStart": "2",
             "SlimFaas/SubscribeEvents": format!("Public:{EVENT}"),
+            // A drain may evict both replicas. Only this makes a broadcast wait for their successors.
+            "SlimFaas/WakeOnEvent": "true",
         }),
         TestFunction::Batch => json!({
             "SlimFaas/Function": "true",

@@ -2,9 +2,10 @@
 //!
 //! - [`gateway`]: the state of all cores, and of one;
 //! - [`connection`]: an accepted connection, and the identity of its caller;
-//! - [`shutdown`]: the calls that a stopping gateway waits for;
+//! - [`shutdown`] and [`call_in_flight`]: the calls that a stopping gateway waits for;
 //! - [`stats`], [`trace`] and [`proxy_warnings`]: metrics, spans and warnings.
 
+pub(crate) mod call_in_flight;
 pub(crate) mod connection;
 pub(crate) mod gateway;
 pub(crate) mod proxy_warnings;

@@ -4,13 +4,10 @@
 //! event with its deliveries. Probes, scrapes and the gateway's own routes are no calls, since they
 //! reach a pod for as long as it exists. A call that turns out to be a *stream* stops counting.
 
-use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use http::{HeaderMap, header};
 use slimfaas_platform::clock::{self, Tick};
-
-use super::gateway::Core;
 
 /// Media types of responses that may never end: server-sent events, and the streams of gRPC.
 const STREAM_TYPES: [&[u8]; 2] = [b"text/event-stream", b"application/grpc"];
@@ -46,30 +43,20 @@ impl ShutdownState {
         self.has_begun.load(Ordering::Relaxed)
     }
 
+    pub(super) fn note_call_began(&self) {
+        self.calls_in_flight.fetch_add(1, Ordering::Relaxed);
+        if self.has_begun() {
+            self.note_arrival();
+        }
+    }
+
+    pub(super) fn note_call_ended(&self) {
+        self.calls_in_flight.fetch_sub(1, Ordering::Relaxed);
+    }
+
     fn note_arrival(&self) {
         let now = Tick::of(clock::now());
         self.last_arrival.fetch_max(now.0, Ordering::Relaxed);
-    }
-}
-
-/// A call, which delays the shutdown until this guard is dropped.
-pub(crate) struct CallInFlight(Rc<Core>);
-
-impl CallInFlight {
-    pub(crate) fn begin(core: &Rc<Core>) -> Self {
-        let shutdown = &core.gateway.shutdown;
-        shutdown.calls_in_flight.fetch_add(1, Ordering::Relaxed);
-        if shutdown.has_begun() {
-            shutdown.note_arrival();
-        }
-        Self(Rc::clone(core))
-    }
-}
-
-impl Drop for CallInFlight {
-    fn drop(&mut self) {
-        let shutdown = &self.0.gateway.shutdown;
-        shutdown.calls_in_flight.fetch_sub(1, Ordering::Relaxed);
     }
 }
 

@@ -27,8 +27,8 @@ use crate::authorize::delivery::{
 };
 use crate::authorize::provenance::{CallbackSource, Provenance, SourceKind};
 use crate::client::request_body::{FileBody, RequestBody};
+use crate::context::call_in_flight::CallInFlight;
 use crate::context::gateway::{Core, Gateway};
-use crate::context::shutdown::CallInFlight;
 use crate::context::trace::{self, AttemptTrace};
 use crate::forward::accrual::{self, ReplicaOutcome};
 use crate::forward::dispatch::CONNECT_ATTEMPTS_MAX;

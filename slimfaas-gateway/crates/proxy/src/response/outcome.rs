@@ -13,8 +13,8 @@ use slimfaas_registry::examples::SampledCall;
 use slimfaas_registry::view::Function;
 use slimfaas_telemetry::tracer::RequestSummary;
 
+use crate::context::call_in_flight::CallInFlight;
 use crate::context::connection::{Connection, RequestShare};
-use crate::context::shutdown::CallInFlight;
 use crate::context::trace::{self, Trace};
 use crate::context::warnings::SubjectWarnings;
 use crate::rejection::{Rejection, Side};

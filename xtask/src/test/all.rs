@@ -36,6 +36,8 @@ pub(super) enum TestPart {
     Durability,
     /// The end-to-end tests on a Kubernetes cluster
     Cluster,
+    /// Upgrades, drains and releases on a Kubernetes cluster, while clients call
+    Operations,
 }
 
 /// Runs `parts`. A failed part does not stop the others.
@@ -72,6 +74,9 @@ pub(super) fn run(steps: &Steps, parts: &[TestPart]) -> Result<()> {
             TestPart::Cluster => {
                 let provisions = [Provision::Connector, Provision::Cluster(&[])];
                 run_profile(steps, &nextest, "cluster", &provisions);
+            }
+            TestPart::Operations => {
+                run_profile(steps, &nextest, "operations", &[Provision::Cluster(&[])]);
             }
         }
     }

@@ -52,7 +52,8 @@ pub(super) async fn register_process(context: StoreContext) {
 
     loop {
         // A stopping process would be assigned deliveries, which then wait until it is declared dead.
-        if context.shared.process.has_left.load(Ordering::Relaxed) {
+        let is_deregistering = &context.shared.process.is_deregistering;
+        if is_deregistering.load(Ordering::Relaxed) {
             return std::future::pending().await;
         }
 

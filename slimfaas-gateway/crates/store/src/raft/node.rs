@@ -443,7 +443,7 @@ impl StoreNode {
     async fn hand_over(&self) {
         let context = &self.context;
         let process = &context.shared.process;
-        process.has_left.store(true, Ordering::Relaxed);
+        process.is_deregistering.store(true, Ordering::Relaxed);
         let me = *process.id.borrow();
         // If this fails, the leader declares the process dead a few seconds later.
         let _ = context

@@ -155,8 +155,8 @@ pub(super) struct ProcessState {
     pub(super) loses_volume: AtomicBool,
     /// See `Store::begin_shutdown`.
     pub(super) is_shutting_down: AtomicBool,
-    /// The process has removed itself from the state for its stop, and must not register again.
-    pub(super) has_left: AtomicBool,
+    /// The process removes itself from the state for its stop, so it must not register again.
+    pub(super) is_deregistering: AtomicBool,
 }
 
 impl ProcessState {
@@ -167,7 +167,7 @@ impl ProcessState {
             is_time_settled: AtomicBool::new(false),
             loses_volume: AtomicBool::new(false),
             is_shutting_down: AtomicBool::new(false),
-            has_left: AtomicBool::new(false),
+            is_deregistering: AtomicBool::new(false),
         }
     }
 }

@@ -161,13 +161,18 @@ impl App {
         Some(dashboard_link(self.listeners.dashboard?, token))
     }
 
-    /// Serves until `termination` resolves with a reason. Stops traffic first, then everything it
-    /// depends on. Returns whether requests were aborted.
+    /// Serves until `termination` resolves with a reason. Stops traffic first, then waits for
+    /// `workers_may_stop`, and stops everything that traffic depends on. Returns whether requests
+    /// were aborted.
     ///
     /// # Errors
     ///
     /// Fails if a worker or a traffic thread fails.
-    pub async fn run(self, termination: impl Future<Output = &'static str>) -> io::Result<bool> {
+    pub async fn run(
+        self,
+        termination: impl Future<Output = &'static str>,
+        workers_may_stop: impl Future<Output = ()>,
+    ) -> io::Result<bool> {
         let (mut tasks, signals) = Tasks::start().await?;
         let mut shutdown = self.spawn(&mut tasks, signals)?;
 
@@ -178,7 +183,7 @@ impl App {
         };
 
         match cause {
-            Ok(signal) => shutdown.run(signal, tasks).await,
+            Ok(signal) => shutdown.run(signal, tasks, workers_may_stop).await,
             Err(failure) => {
                 // The process is restarted on the same volume, so its backlog is not at risk.
                 shutdown.backlog = None;
@@ -186,7 +191,7 @@ impl App {
                 shutdown.times.grace_period = None;
                 shutdown.peers = None;
                 // The first failure is the one to report.
-                let _ = shutdown.run(&failure.to_string(), tasks).await;
+                let _ = shutdown.run(&failure.to_string(), tasks, async {}).await;
                 Err(failure)
             }
         }

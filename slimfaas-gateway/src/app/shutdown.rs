@@ -1,5 +1,5 @@
 //! The tasks of a running gateway, and the order in which they stop. Each step has a deadline, and
-//! stops only what no earlier step needs.
+//! stops only what no earlier step needs. Gateways in one process also wait for each other's steps.
 //!
 //! A stopping gateway first *leaves*: it fails its readiness probe and takes no more queued requests,
 //! but serves whatever still arrives. [`ShutdownTimes::may_close`] decides when it closes its ports.
@@ -144,8 +144,14 @@ pub(super) struct Shutdown {
 }
 
 impl Shutdown {
-    /// Stops all tasks. Returns whether requests were aborted.
-    pub(super) async fn run(mut self, reason: &str, tasks: Tasks) -> io::Result<bool> {
+    /// Stops the traffic, waits for `workers_may_stop`, and stops all other tasks. Returns whether
+    /// requests were aborted.
+    pub(super) async fn run(
+        mut self,
+        reason: &str,
+        tasks: Tasks,
+        workers_may_stop: impl Future<Output = ()>,
+    ) -> io::Result<bool> {
         let ShutdownTimes { delay, timeout, .. } = self.times;
         tracing::info!(reason, ?delay, ?timeout, "shutting down; draining requests");
         let signaled_at = clock::now();
@@ -157,6 +163,7 @@ impl Shutdown {
             tracing::warn!("drain timeout exceeded; aborted in-flight requests");
         }
 
+        workers_may_stop.await;
         tasks.control_drain.drain(timeout).await;
         let control_failure = tasks.control.join(WORKERS_END).await;
 

@@ -1,5 +1,6 @@
 //! `slimfaas gateway`, and the start and stop of the gateways of a process.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
@@ -12,7 +13,7 @@ use slimfaas_gateway::app::{self, App};
 use slimfaas_model::problem::Problem;
 use slimfaas_platform::signal::Termination;
 use tokio::runtime::Runtime;
-use tokio::sync::oneshot;
+use tokio::sync::{Barrier, oneshot};
 use tokio::task::JoinSet;
 
 /// Maximum wait for blocking disk reads at exit.
@@ -105,14 +106,17 @@ pub(super) fn run_gateways(
 }
 
 /// Starts the gateways in reverse order, and calls `on_started` with gateway 0 once all have
-/// started. Each stops only after the one that started before it, so gateway 0, on which the others
-/// depend, stops last.
+/// started.
+///
+/// At the signal, all drain their requests at once, while the store still has its majority. Then
+/// they stop one after the other. Gateway 0 is the last, because it runs the local processes.
 async fn start_all(
     mut termination: Termination,
     gateways: Vec<(Config, FunctionSource)>,
     mut on_started: impl FnMut(&App),
 ) -> Result<JoinSet<Result<()>>> {
     let signal = async move { termination.wait().await }.shared();
+    let all_drained = Arc::new(Barrier::new(gateways.len()));
     let mut running = JoinSet::new();
     let mut previous_stopped = None;
 
@@ -130,10 +134,12 @@ async fn start_all(
         // The next iteration's gateway waits for this sender to be dropped before it stops.
         let (stopped_sender, stopped) = oneshot::channel();
         let signal = signal.clone();
+        let turn = wait_for_turn(Arc::clone(&all_drained), previous_stopped);
         running.spawn(async move {
-            let result = Box::pin(run_until_terminated(app, signal, previous_stopped)).await;
+            let result = Box::pin(app.run(signal, turn)).await;
             drop(stopped_sender);
-            result
+            result.context("the gateway failed")?;
+            Ok(())
         });
         previous_stopped = Some(stopped);
     }
@@ -141,21 +147,14 @@ async fn start_all(
     Ok(running)
 }
 
-/// Runs a gateway until the signal has arrived and the sender of `previous_stopped` is dropped.
-async fn run_until_terminated(
-    app: App,
-    signal: impl Future<Output = &'static str> + Send,
-    previous_stopped: Option<oneshot::Receiver<()>>,
-) -> Result<()> {
-    let shutdown = async {
-        let signal = signal.await;
-        if let Some(stopped) = previous_stopped {
-            let _ = stopped.await;
-        }
-        signal
-    };
-    app.run(shutdown).await.context("the gateway failed")?;
-    Ok(())
+/// Waits until all gateways have drained, and the sender of `previous_stopped` is dropped.
+///
+/// A gateway that fails never arrives here. [`run_gateways`] then aborts the others.
+async fn wait_for_turn(all_drained: Arc<Barrier>, previous_stopped: Option<oneshot::Receiver<()>>) {
+    all_drained.wait().await;
+    if let Some(stopped) = previous_stopped {
+        let _ = stopped.await;
+    }
 }
 
 fn log_addresses(app: &App) {
@@ -169,4 +168,27 @@ fn log_addresses(app: &App) {
         version = env!("CARGO_PKG_VERSION"),
         "serving"
     );
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use super::*;
+
+    #[test]
+    fn a_turn_comes_after_all_drains_and_the_previous_stop() {
+        let all_drained = Arc::new(Barrier::new(2));
+        let (first_running, first_stopped) = oneshot::channel();
+        let mut first = pin!(wait_for_turn(Arc::clone(&all_drained), None));
+        let mut second = pin!(wait_for_turn(all_drained, Some(first_stopped)));
+
+        assert_eq!(first.as_mut().now_or_never(), None);
+
+        assert_eq!(second.as_mut().now_or_never(), None);
+        assert_eq!(first.now_or_never(), Some(()));
+
+        drop(first_running);
+        assert_eq!(second.now_or_never(), Some(()));
+    }
 }

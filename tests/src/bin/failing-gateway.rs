@@ -25,7 +25,7 @@ fn main() -> Result<()> {
 
         let mut termination = Termination::listen()?;
         let app = App::build(config, source).await?;
-        app.run(termination.wait()).await?;
+        app.run(termination.wait(), async {}).await?;
         Ok(())
     })
 }

@@ -1,13 +1,13 @@
 //! Several gateways that replicate asynchronous calls among each other.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use serde_json::json;
 use slimfaas_tests::nodes::PeerGroup;
-use slimfaas_tests::process::Scratch;
+use slimfaas_tests::process::{Scratch, Signal};
 use slimfaas_tests::wait::eventually;
 
 use super::backend::{Backend, ok};
@@ -156,6 +156,44 @@ fn a_local_manifest_runs_three_nodes() -> Result<()> {
         );
     }
     assert!(gateway.terminate()?.success(), "{}", gateway.log());
+    Ok(())
+}
+
+#[test]
+fn local_nodes_drain_at_once_and_keep_their_majority_meanwhile() -> Result<()> {
+    let manifest = "schemaVersion: 1\nname: three\ncluster: { nodes: 3 }\nfunctions:\n  fib:\n    \
+                    command: [\"${SLIMFAAS_EXE}\", example-function]\n    annotations:\n      SlimFaas/Function: \"true\"\n";
+    let mut gateway = Gateway::local_manifest(manifest, &[])?;
+    wait_voters(&gateway, 3)?;
+    let nodes = [0, 1, 2].map(|number| loopback(gateway.address.port() + number));
+
+    let mut unfinished_calls = Vec::new();
+    for node in nodes {
+        // A follower rejects calls until it has caught up.
+        enqueue(node, "/async-function/fib/hello/you")?;
+
+        let mut connection = client::Connection::open(node)?;
+        connection.send(
+            "POST /async-function/fib/hello/you HTTP/1.1\r\nHost: h\r\n\
+             Content-Length: 4\r\nExpect: 100-continue\r\n\r\n",
+        )?;
+        assert_eq!(connection.answer()?.status, 100);
+        unfinished_calls.push(connection);
+    }
+
+    gateway.signal(Signal::TERM)?;
+    eventually("all ports are closed", LIMIT, || {
+        let is_any_open = nodes.iter().any(|node| TcpStream::connect(node).is_ok());
+        Ok((!is_any_open).then_some(()))
+    })?;
+
+    // Gateway 0 finishes last, when the others have nothing left to wait for.
+    for mut connection in unfinished_calls.into_iter().rev() {
+        connection.send("body")?;
+        let answer = connection.answer()?;
+        assert_eq!(answer.status, 202, "{}", answer.text());
+    }
+    assert!(gateway.wait()?.success(), "{}", gateway.log());
     Ok(())
 }
 

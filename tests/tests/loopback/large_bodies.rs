@@ -271,30 +271,36 @@ fn delivers_a_body_accepted_by_a_killed_peer() -> Result<()> {
     Ok(())
 }
 
+#[derive(Clone, Copy, Debug)]
+enum Framing {
+    ContentLength,
+    Chunked,
+}
+
 /// Sends a body of 2 MB in four seconds, unless the gateway reads it more slowly.
-fn upload_slowly(gateway: SocketAddr, user: u8, is_chunked: bool) -> Result<u16> {
+fn upload_slowly(gateway: SocketAddr, user: u8, framing: Framing) -> Result<u16> {
     const PIECES: usize = 40;
     let piece = content(50_000);
 
     let mut connection = Connection::open_from([127, 0, 1, user].into(), gateway)?;
     connection.stream().set_write_timeout(Some(LIMIT))?;
     connection.stream().set_read_timeout(Some(LIMIT))?;
-    if is_chunked {
-        connection.send(head(0).replace("Content-Length: 0", "Transfer-Encoding: chunked"))?;
-    } else {
-        connection.send(head(PIECES * piece.len()))?;
-    }
+    connection.send(match framing {
+        Framing::ContentLength => head(PIECES * piece.len()),
+        Framing::Chunked => head(0).replace("Content-Length: 0", "Transfer-Encoding: chunked"),
+    })?;
 
     for _ in 0..PIECES {
         std::thread::sleep(Duration::from_millis(100));
-        if is_chunked {
-            let size = format!("{:x}\r\n", piece.len());
-            connection.send([size.as_bytes(), &piece, b"\r\n"].concat())?;
-        } else {
-            connection.send(&piece)?;
+        match framing {
+            Framing::ContentLength => connection.send(&piece)?,
+            Framing::Chunked => {
+                let size = format!("{:x}\r\n", piece.len());
+                connection.send([size.as_bytes(), &piece, b"\r\n"].concat())?;
+            }
         }
     }
-    if is_chunked {
+    if matches!(framing, Framing::Chunked) {
         connection.send("0\r\n\r\n")?;
     }
     Ok(connection.answer()?.status)
@@ -309,15 +315,15 @@ fn forty_uploads_wait_for_the_memory_of_twelve() -> Result<()> {
         .set("SlimFaas__Limits__MemoryBytes", "256MiB")
         .start_ready()?;
 
-    for is_chunked in [false, true] {
+    for framing in [Framing::ContentLength, Framing::Chunked] {
         let address = gateway.address;
         let users: Vec<_> = (1..=40)
-            .map(|user| std::thread::spawn(move || upload_slowly(address, user, is_chunked)))
+            .map(|user| std::thread::spawn(move || upload_slowly(address, user, framing)))
             .collect();
 
         for user in users {
             let status = user.join().expect("an upload returns its errors")?;
-            assert_eq!(status, 202, "chunked: {is_chunked}");
+            assert_eq!(status, 202, "{framing:?}");
         }
         until_no_files(&dir)?;
         function.forget();

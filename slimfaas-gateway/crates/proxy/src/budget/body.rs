@@ -180,12 +180,13 @@ impl Arrival {
     pub async fn paused_during<T>(&self, wait: impl Future<Output = T>) -> T {
         let paused_at = clock::now();
         self.is_paused.store(true, Ordering::Relaxed);
-        let output = wait.await;
+        scopeguard::defer! {
+            let paused_millis = duration::millis(paused_at.elapsed());
+            self.progressed.fetch_add(paused_millis, Ordering::Relaxed);
+            self.is_paused.store(false, Ordering::Relaxed);
+        }
 
-        let paused_millis = duration::millis(paused_at.elapsed());
-        self.progressed.fetch_add(paused_millis, Ordering::Relaxed);
-        self.is_paused.store(false, Ordering::Relaxed);
-        output
+        wait.await
     }
 
     /// Marks the body as complete and staying in memory.
@@ -438,5 +439,34 @@ mod tests {
 
         sleep(STALLED_AFTER).await;
         assert_eq!(arrival.priority(7), Priority::Unused(2000));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_cancelled_wait_ends_the_pause() {
+        let arrival = Arrival::begin();
+        let endless_write = arrival.paused_during(std::future::pending::<()>());
+        let cancelled = tokio::time::timeout(STALLED_AFTER, endless_write).await;
+        assert!(cancelled.is_err());
+
+        sleep(STALLED_AFTER).await;
+        assert_eq!(arrival.priority(7), Priority::Unused(2000));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_uploads_from_many_addresses_do_not_block_another_namespace() {
+        let memory = BodyMemory::new(CHART_BYTES);
+        let slow_uploads = (0..30).map(|number| upload(&memory, user(number), 600));
+        let to_other_namespace = async {
+            sleep(Duration::from_secs(1)).await;
+            let began = clock::now();
+            let purpose = Purpose::Call(FunctionId::new("shop", "f"));
+            let mut buffer = memory.buffer(user(200), purpose).await.unwrap();
+            buffer.grow_for_upload(MIB).await.unwrap();
+            began.elapsed()
+        };
+
+        let (_, waited) = join(join_all(slow_uploads), to_other_namespace).await;
+
+        assert_eq!(waited, Duration::from_secs(10));
     }
 }

@@ -98,6 +98,8 @@ pub(super) struct QueueStorage {
     pub(super) budgets: Budgets,
     /// Names of peers that are running but unreachable.
     unreachable_peers: Option<watch::Receiver<Arc<[Arc<str>]>>>,
+    /// True while this gateway leaves all calls to its peers.
+    stands_aside: watch::Receiver<bool>,
     readiness_worker: ReadinessWorker,
     /// The control runtime, which reads the functions' documents in place of Raft's thread.
     control_runtime: Handle,
@@ -171,6 +173,9 @@ impl QueueStorage {
             effects,
             budgets,
             unreachable_peers,
+            stands_aside: peer_services
+                .and_then(PeerServices::stands_aside)
+                .unwrap_or_else(|| always(false)),
             control_runtime: Handle::current(),
         })
     }
@@ -220,6 +225,7 @@ impl QueueStorage {
             tasks.spawn(store_admin::run(self.admin)),
             tasks.spawn_on(self.documents.collect(), &self.control_runtime),
             tasks.spawn(log_unreached(self.unreachable_peers)),
+            tasks.spawn(stand_aside_with_gateway(store.clone(), self.stands_aside)),
             tasks.spawn(readiness_task),
         ]);
 
@@ -281,6 +287,17 @@ fn store_options(
         options.bootstrap_after = PEER_DISCOVERY_WAIT;
     }
     options
+}
+
+/// Leaves queued requests to the peers while they get all other calls. Never returns.
+async fn stand_aside_with_gateway(store: Store, mut stands_aside: watch::Receiver<bool>) {
+    loop {
+        workers::wait_or_pending(&mut stands_aside, |is_aside| *is_aside).await;
+        store.stand_aside();
+
+        workers::wait_or_pending(&mut stands_aside, |is_aside| !*is_aside).await;
+        store.resume();
+    }
 }
 
 fn readiness_worker(store: Store, peer_services: Option<&PeerServices>) -> ReadinessWorker {

@@ -1,6 +1,7 @@
 //! Gateways that stop, or that lose the API server, beside peers that go on.
 
 use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -24,6 +25,11 @@ const GATEWAY_PORT: u16 = 5000;
 
 /// Two gateways without a store, to which the Services of functions may lead.
 const TWO_GATEWAYS: &str = "ignoreAgent=true,services.enabled=true,persistence.enabled=false";
+
+/// nftables rules that cut a pod off from the API server, and that reconnect it.
+const CUT_OFF: &str =
+    "table inet test { chain out { type filter hook output priority 0; tcp dport 443 drop; }; }";
+const RECONNECT: &str = "delete table inet test";
 
 /// A Service that always leads to the gateways.
 const SERVICE: &str = "\
@@ -164,24 +170,9 @@ fn a_gateway_without_the_api_server_leaves_the_services_unless_it_is_the_last() 
     let fixture = fixture.with_chart(2, TWO_GATEWAYS)?;
     let service = deploy_function(&fixture)?;
     let pods = [gateway(&fixture, 0)?, gateway(&fixture, 1)?];
-    let filter = |pod: &PodInfo, rules: &str| {
-        let (_, network) = pod.container(&cgroup)?;
-        let mut nft = Command::new("nsenter");
-        nft.arg(format!("--net={}", network.display()));
-        let output = nft.args(["nft", rules]).output()?;
-        ensure!(output.status.success(), "{output:?}");
-        Ok(())
-    };
-    let wait_for_probe = |pod: &PodInfo, status: u16| {
-        wait(&format!("/ready gives {status}"), TIMEOUT, || {
-            let answer = http1::get(pod.at(GATEWAY_PORT), "/ready")?;
-            Ok((answer.status == status).then_some(()))
-        })
-    };
-    let cut_off = "table inet test { chain out { type filter hook output priority 0; tcp dport 443 drop; }; }";
 
     // The first gateway is the leader, so the other has to take over before it can remove it.
-    filter(&pods[0], cut_off)?;
+    filter(&pods[0], &cgroup, CUT_OFF)?;
     wait_for_conditions(&fixture, pods[0].address, &Value::Null)?;
     let reason = http1::get(pods[0].at(GATEWAY_PORT), "/ready")?.text();
     ensure!(reason.contains("waiting for the API server"), "{reason}");
@@ -194,14 +185,75 @@ fn a_gateway_without_the_api_server_leaves_the_services_unless_it_is_the_last() 
         ensure!(answer.status == 200, "{}", answer.head);
     }
 
-    filter(&pods[1], cut_off)?;
+    filter(&pods[1], &cgroup, CUT_OFF)?;
     wait_for_probe(&pods[0], 200)?;
     wait_for_probe(&pods[1], 200)?;
 
-    filter(&pods[0], "delete table inet test")?;
+    filter(&pods[0], &cgroup, RECONNECT)?;
     wait_for_probe(&pods[1], 503)?;
-    filter(&pods[1], "delete table inet test")?;
+    filter(&pods[1], &cgroup, RECONNECT)?;
     wait_for_probe(&pods[1], 200)
+}
+
+#[test]
+fn a_gateway_without_the_api_server_leaves_queued_calls_to_its_peers() -> Result<()> {
+    let Some(cgroup) = cluster_cgroup("stale-queue") else {
+        return Ok(());
+    };
+    let Some(fixture) = Fixture::empty("stale-queue", ClusterAccess::Shared)? else {
+        return Ok(());
+    };
+    let fixture = fixture.with_chart(3, "ignoreAgent=true")?;
+    let function = Workload {
+        name: "app",
+        replicas: 1,
+        annotations: &[
+            super::functions::FUNCTION,
+            ("SlimFaas/ReplicasMin", "1"),
+            ("SlimFaas/ResultTtlSeconds", "600"),
+        ],
+        ..Workload::default()
+    };
+    fixture.apply(&function.yaml())?;
+    fixture.wait_known("app")?;
+
+    // The first gateway has bootstrapped the store, so it is likely to lead it.
+    let stale = gateway(&fixture, 0)?;
+    filter(&stale, &cgroup, CUT_OFF)?;
+    wait_for_probe(&stale, 503)?;
+    fixture.kubectl(&["delete", "pods", "--selector=app=app"])?;
+
+    // The stale gateway would send its third of the calls to the deleted pod, or hold them.
+    let peer = gateway(&fixture, 1)?.at(GATEWAY_PORT);
+    for _ in 0..9 {
+        let accepted = http1::get(peer, "/async-function/app/hello/you")?;
+        let location = accepted.header("location").context("the call is kept")?;
+        wait("the call has succeeded", TIMEOUT, || {
+            let result = http1::get(peer, format!("{location}/result"))?;
+            Ok((result.status == 200).then_some(()))
+        })?;
+    }
+
+    filter(&stale, &cgroup, RECONNECT)?;
+    wait_for_probe(&stale, 200)
+}
+
+/// Applies nftables `rules` in the network namespace of `pod`.
+fn filter(pod: &PodInfo, cgroup: &Path, rules: &str) -> Result<()> {
+    let (_, network) = pod.container(cgroup)?;
+    let mut nft = Command::new("nsenter");
+    nft.arg(format!("--net={}", network.display()));
+
+    let output = nft.args(["nft", rules]).output()?;
+    ensure!(output.status.success(), "{output:?}");
+    Ok(())
+}
+
+fn wait_for_probe(gateway: &PodInfo, status: u16) -> Result<()> {
+    wait(&format!("/ready gives {status}"), TIMEOUT, || {
+        let answer = http1::get(gateway.at(GATEWAY_PORT), "/ready")?;
+        Ok((answer.status == status).then_some(()))
+    })
 }
 
 /// Installs three gateways whose function `app` is answered by this process.

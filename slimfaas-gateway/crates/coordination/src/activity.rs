@@ -98,6 +98,7 @@ struct ActivityState {
     received: Notify,
     all_peers_reported: watch::Sender<bool>,
     unreached: watch::Sender<Arc<[Arc<str>]>>,
+    stands_aside: watch::Sender<bool>,
     /// A random number that identifies this process among its restarts.
     run_id: u64,
     sequence: AtomicU64,
@@ -123,6 +124,7 @@ impl Activity {
             received: Notify::new(),
             all_peers_reported: watch::Sender::new(true),
             unreached: watch::Sender::new(Arc::from([])),
+            stands_aside: watch::Sender::new(false),
             run_id: rand::random(),
             sequence: AtomicU64::new(0),
         });
@@ -149,6 +151,11 @@ impl Activity {
     /// Watches the names of peers that have sent no digest since they got an address.
     pub(crate) fn unreached(&self) -> watch::Receiver<Arc<[Arc<str>]>> {
         self.state.unreached.subscribe()
+    }
+
+    /// Watches whether this gateway leaves all calls to its peers, because its view is stale.
+    pub(crate) fn stands_aside(&self) -> watch::Receiver<bool> {
+        self.state.stands_aside.subscribe()
     }
 
     /// Returns a handle that reports how long peers have been silent.
@@ -317,8 +324,10 @@ impl ActivityState {
                     );
                     blocker = Some(self.health.readiness.block("the API server"));
                 }
+                send_if_changed(&self.stands_aside, has_healthy_peer);
                 tokio::time::sleep(STALE_CHECK_PERIOD).await;
             }
+            send_if_changed(&self.stands_aside, false);
         }
     }
 

@@ -153,6 +153,12 @@ impl PeerServices {
         Some(self.exchanges.as_ref()?.activity.unreached())
     }
 
+    /// Watches whether this gateway leaves all calls to its peers, because only they reach the
+    /// orchestrator. Returns `None` if all gateways are in this process.
+    pub fn stands_aside(&self) -> Option<watch::Receiver<bool>> {
+        Some(self.exchanges.as_ref()?.activity.stands_aside())
+    }
+
     /// Returns the time since each peer was last heard from; `None` if all gateways are in this
     /// process.
     pub fn silence(&self) -> Option<PeerSilence> {

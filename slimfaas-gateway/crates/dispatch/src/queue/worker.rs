@@ -316,8 +316,7 @@ impl QueueWorker {
                 () = shutdown.signaled() => break,
                 () = signaled_or_pending(&mut leaving) => {
                     leaving = None;
-                    self.announce_draining();
-                    is_update_scheduled = true;
+                    self.store.begin_shutdown();
                 }
                 effect = effects.recv() => match effect {
                     Some(effect) => self.execute(effect),
@@ -519,16 +518,6 @@ impl QueueWorker {
         let view = self.registry.view();
         view.function(id)
             .is_some_and(|function| function.spec.async_options.accepted_is_success)
-    }
-
-    /// Proposes that no more requests are assigned to this process.
-    fn announce_draining(&mut self) {
-        self.store.begin_shutdown();
-
-        let store = self.store.clone();
-        let command = Command::PeerDraining(store.me());
-        self.proposals
-            .spawn(async move { propose(&store, command).await });
     }
 
     /// Publishes the demand of each function whose queue or replicas have changed. The leader also

@@ -3,17 +3,18 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::LogIdOptionExt;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::Fatal;
 use slimfaas_platform::clock::{self, Instant};
+use slimfaas_platform::workers::wait_or_pending;
 use tokio::sync::watch;
 
 use super::machine::Raft;
 use super::proposer::StoreContext;
+use super::shared::ProcessPhase;
 use super::types::{LogId, Types, Vote};
 use crate::state::queue::command::{Command, Reply};
 use crate::state::queue::request::PeerRun;
@@ -45,30 +46,71 @@ const IDLE_WAIT: Duration = Duration::from_secs(3600);
 /// Maximum wait for the next due time after timers were fired.
 const NEXT_DUE_TIMEOUT: Duration = Duration::from_millis(5);
 
-/// Registers this process in the state, at its start and whenever it was declared dead.
+/// Interval at which a process that stands aside checks whether it leads.
+const ASIDE_POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Registers this process in the state, at its start and whenever it was declared dead, and tells
+/// the state whether to assign deliveries to it.
 pub(super) async fn register_process(context: StoreContext) {
     let mut peers = context.shared.peers.subscribe();
     let mut process_id = context.shared.process.id.subscribe();
+    let mut phases = context.shared.process.phase.subscribe();
+    // The phase that the state reflects, if that is known.
+    let mut announced = None;
 
     loop {
         // A stopping process would be assigned deliveries, which then wait until it is declared dead.
-        let is_deregistering = &context.shared.process.is_deregistering;
-        if is_deregistering.load(Ordering::Relaxed) {
+        let phase = *phases.borrow_and_update();
+        if phase == ProcessPhase::Deregistering {
             return std::future::pending().await;
         }
 
         let process = *process_id.borrow_and_update();
-        if peers.borrow_and_update().contains(&process) {
-            // Registered: there is nothing to do until the process gets a new incarnation or is
-            // removed. A closed channel means that the store is gone.
+        if !peers.borrow_and_update().contains(&process) {
+            propose_registration(&context, process, &mut peers).await;
+            announced = Some(ProcessPhase::Serving);
+        } else if announced != Some(phase) {
+            announced = announce_phase(&context, process, phase).await;
+        } else {
+            // A closed channel means that the store is gone.
             tokio::select! {
                 biased;
                 changed = process_id.changed() => if changed.is_err() { return },
                 changed = peers.changed() => if changed.is_err() { return },
+                changed = phases.changed() => if changed.is_err() { return },
             }
-        } else {
-            propose_registration(&context, process, &mut peers).await;
         }
+    }
+}
+
+/// Proposes to assign deliveries to `run`, or not to, as `phase` requires. Returns `phase` once that
+/// is committed, and backs off after a failure.
+async fn announce_phase(
+    context: &StoreContext,
+    run: PeerRun,
+    phase: ProcessPhase,
+) -> Option<ProcessPhase> {
+    let command = if phase == ProcessPhase::Serving {
+        Command::PeerUp(run)
+    } else {
+        Command::PeerDraining(run)
+    };
+
+    if context.command(command, PROPOSE_TIMEOUT).await.is_err() {
+        tokio::time::sleep(RETRY_INTERVAL).await;
+        return None;
+    }
+    Some(phase)
+}
+
+/// Hands the leadership to a peer whenever this process leads although it stands aside. The leader
+/// sets each queue's concurrency limit, from its own view of the replicas.
+pub(super) async fn transfer_leadership_while_aside(context: StoreContext) {
+    let mut phases = context.shared.process.phase.subscribe();
+    loop {
+        wait_or_pending(&mut phases, |phase| *phase == ProcessPhase::StandingAside).await;
+        context.transfer_leadership().await;
+        tokio::time::sleep(ASIDE_POLL_INTERVAL).await;
     }
 }
 

@@ -16,7 +16,7 @@ use super::links::PeerLinks;
 use super::maintenance::{POLL_INTERVAL, PROPOSE_TIMEOUT};
 use super::node::StoreNode;
 use super::proposer::StoreContext;
-use super::shared::StoreShared;
+use super::shared::{ProcessPhase, StoreShared};
 use super::succession::join_successor;
 use super::writer::StateChange;
 use crate::state::queue::command::Command;
@@ -122,8 +122,8 @@ async fn report_problems(inner: &StoreInner) {
 
         // While the store opens, its other problems are unknown, and must not be logged as ended.
         if !ProblemKind::Opening.is_among(&problems) {
-            let is_shutting_down = shared.process.is_shutting_down.load(Ordering::Relaxed);
-            log_changes(&logged_problems, &problems, is_shutting_down);
+            let phase = *shared.process.phase.borrow();
+            log_changes(&logged_problems, &problems, phase);
             logged_problems.clone_from(&problems);
         }
         send_if_changed(&shared.health.problems, problems);
@@ -247,14 +247,14 @@ fn peers_without_vote(links: &PeerLinks, voters: &BTreeMap<u64, String>) -> Vec<
 }
 
 /// Logs the problems that began or ended, except catching up, which is part of every start.
-fn log_changes(before: &[StoreProblem], now: &[StoreProblem], is_shutting_down: bool) {
+fn log_changes(before: &[StoreProblem], now: &[StoreProblem], phase: ProcessPhase) {
     for problem in now {
         let StoreProblem { kind, message } = problem;
         if *kind == ProblemKind::CatchingUp || before.contains(problem) {
             continue;
         }
 
-        if *kind == ProblemKind::NoLeader && is_shutting_down {
+        if *kind == ProblemKind::NoLeader && phase >= ProcessPhase::ShuttingDown {
             tracing::info!("lost the leader while shutting down; the peers may have stopped first");
         } else {
             tracing::error!(problem = kind.as_str(), "store impaired: {message}");

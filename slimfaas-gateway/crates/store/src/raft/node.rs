@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -24,7 +24,7 @@ use super::options::{Storage, StoreOptions};
 use super::proposer::{self, Proposal, StoreContext};
 use super::retention::LogRetention;
 use super::serve::StoreServer;
-use super::shared::StoreShared;
+use super::shared::{ProcessPhase, StoreShared};
 use super::snapshot::SnapshotSource;
 use super::types::{Entropy, RaftRuntime, Types};
 use super::writer::{Job, StoreWriter, WriterHandle};
@@ -369,6 +369,7 @@ fn spawn_proposers(
 
 fn spawn_maintenance(workers: &mut Workers, context: &StoreContext, options: &StoreOptions) {
     let presence = maintenance::register_process(context.clone());
+    let transfers = maintenance::transfer_leadership_while_aside(context.clone());
     let timers = maintenance::run_timers(context.clone());
     let dead_peers = maintenance::detect_dead_peers(context.clone());
     let clocks = clock_sync::run(context.clone(), options.trusts_clock_at_start);
@@ -376,6 +377,7 @@ fn spawn_maintenance(workers: &mut Workers, context: &StoreContext, options: &St
     let purges = maintenance::report_purges(context.clone());
 
     workers.spawn("store-presence", presence.map(Ok));
+    workers.spawn("store-aside", transfers.map(Ok));
     workers.spawn("store-timers", timers.map(Ok));
     workers.spawn("store-peers", dead_peers.map(Ok));
     workers.spawn("store-clocks", clocks.map(Ok));
@@ -443,7 +445,7 @@ impl StoreNode {
     async fn hand_over(&self) {
         let context = &self.context;
         let process = &context.shared.process;
-        process.is_deregistering.store(true, Ordering::Relaxed);
+        process.enter(ProcessPhase::Deregistering);
         let me = *process.id.borrow();
         // If this fails, the leader declares the process dead a few seconds later.
         let _ = context

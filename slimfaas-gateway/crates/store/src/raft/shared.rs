@@ -153,10 +153,21 @@ pub(super) struct ProcessState {
     pub(super) is_time_settled: AtomicBool,
     /// See `Store::announce_volume_loss`.
     pub(super) loses_volume: AtomicBool,
+    pub(super) phase: watch::Sender<ProcessPhase>,
+}
+
+/// The part that this process takes in deliveries. It moves freely between the first two phases,
+/// and after them only forward.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum ProcessPhase {
+    /// The process is assigned deliveries.
+    Serving,
+    /// See `Store::stand_aside`.
+    StandingAside,
     /// See `Store::begin_shutdown`.
-    pub(super) is_shutting_down: AtomicBool,
+    ShuttingDown,
     /// The process removes itself from the state for its stop, so it must not register again.
-    pub(super) is_deregistering: AtomicBool,
+    Deregistering,
 }
 
 impl ProcessState {
@@ -166,9 +177,16 @@ impl ProcessState {
             bodies_fetched_by: Mutex::default(),
             is_time_settled: AtomicBool::new(false),
             loses_volume: AtomicBool::new(false),
-            is_shutting_down: AtomicBool::new(false),
-            is_deregistering: AtomicBool::new(false),
+            phase: watch::Sender::new(ProcessPhase::Serving),
         }
+    }
+
+    /// Enters `next`, unless that would reverse a shutdown.
+    pub(super) fn enter(&self, next: ProcessPhase) {
+        self.phase.send_if_modified(|phase| {
+            let may_enter = *phase < ProcessPhase::ShuttingDown || *phase < next;
+            may_enter && std::mem::replace(phase, next) != next
+        });
     }
 }
 

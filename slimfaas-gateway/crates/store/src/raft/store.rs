@@ -23,7 +23,7 @@ use super::links::{CallHeader, CallRefusal, PeerLinks, kind, refused, served};
 use super::node::StoreNode;
 use super::options::StoreOptions;
 use super::proposer::{Proposal, ProposalEnd, ProposalState};
-use super::shared::{NO_PROCESS, StoreCounters, StoreShared};
+use super::shared::{NO_PROCESS, ProcessPhase, StoreCounters, StoreShared};
 use super::snapshot::SnapshotSource;
 use super::state_database::StateImage;
 use super::worker::StoreWorker;
@@ -164,11 +164,21 @@ impl Store {
         }
     }
 
-    /// Records that this process is shutting down. Its peers may stop first, so a missing leader is
+    /// Leaves new deliveries and the leadership to the peers, until [`Self::resume`]. The process
+    /// still votes, stores requests, and finishes the deliveries that it has.
+    pub fn stand_aside(&self) {
+        self.shared().process.enter(ProcessPhase::StandingAside);
+    }
+
+    /// Reverts [`Self::stand_aside`], unless the shutdown has begun.
+    pub fn resume(&self) {
+        self.shared().process.enter(ProcessPhase::Serving);
+    }
+
+    /// Leaves new deliveries to the peers for good. The peers may stop first, so a missing leader is
     /// no longer logged as an error.
     pub fn begin_shutdown(&self) {
-        let process = &self.shared().process;
-        process.is_shutting_down.store(true, Ordering::Relaxed);
+        self.shared().process.enter(ProcessPhase::ShuttingDown);
     }
 
     /// Reports to the peers that this process is ending, and that its volume will be deleted.

@@ -13,7 +13,7 @@ use slimfaas_platform::clock;
 
 use crate::raft::links::kind;
 use crate::raft::node::PEER_DOWN_TIMEOUT;
-use crate::test_util::cluster::{StoreCluster, WAIT, enqueue};
+use crate::test_util::cluster::{StoreCluster, WAIT, budget, enqueue};
 use crate::test_util::disk::SimulatedDisk;
 use crate::tests::padding;
 use crate::transport::{Calling, Transport};
@@ -331,6 +331,38 @@ async fn a_stopped_leader_is_assigned_no_more_deliveries() {
     let successor = cluster.leader().await;
     let registered = cluster.store(&successor).shared().peers.borrow().len();
     assert_eq!(registered, 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_stands_aside_neither_leads_nor_delivers_until_it_resumes() {
+    let (mut cluster, _disks) = start_with_disks(Duration::from_millis(5)).await;
+    let aside = cluster.leader().await;
+    let store = cluster.store(&aside);
+    store.propose(budget("f", 100), WAIT).await.unwrap();
+    let mut numbers = 1..;
+    let mut deliveries_of_six = async |cluster: &mut StoreCluster| {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        for number in numbers.by_ref().take(6) {
+            store.propose(enqueue(number, "f"), WAIT).await.unwrap();
+        }
+
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let effects = &mut cluster.nodes.get_mut(&aside).unwrap().effects;
+        std::iter::from_fn(|| effects.try_recv().ok())
+            .filter(|effect| matches!(effect, crate::Effect::Deliver(_)))
+            .count()
+    };
+
+    store.stand_aside();
+    assert_eq!(deliveries_of_six(&mut cluster).await, 0);
+    assert_ne!(cluster.leader().await, aside);
+
+    store.resume();
+    assert_eq!(deliveries_of_six(&mut cluster).await, 4);
+
+    store.begin_shutdown();
+    store.resume();
+    assert_eq!(deliveries_of_six(&mut cluster).await, 0);
 }
 
 #[tokio::test(start_paused = true)]

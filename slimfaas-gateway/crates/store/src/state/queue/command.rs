@@ -45,7 +45,7 @@ tagged! {
         /// Registers a gateway process for deliveries, and releases what earlier processes of its
         /// node held.
         PeerUp(PeerRun) = 5,
-        /// Assigns no further requests to a gateway process.
+        /// Assigns no further requests to a gateway process, until its next `PeerUp`.
         PeerDraining(PeerRun) = 6,
         /// Removes a gateway process, and releases what it held.
         PeerDown(PeerRun) = 7,

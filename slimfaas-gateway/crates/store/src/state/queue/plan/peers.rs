@@ -13,7 +13,7 @@ record! {
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub(super) struct DeliveryPeer {
         incarnation: u64 as fixed,
-        /// True if the process is shutting down, and gets no more requests.
+        /// True if the process is assigned no requests, for example because it is shutting down.
         is_draining: bool,
         /// Number of requests that the process is delivering, or whose report it awaits.
         running: u64,
@@ -63,17 +63,16 @@ impl Queue {
         txn: &mut Txn<'_, impl Tables>,
         run: PeerRun,
     ) -> Result<Reply> {
-        if self.is_up(run) {
-            return Ok(Reply::Done);
+        if !self.is_up(run) {
+            self.release(txn, run.node)?;
         }
 
-        self.release(txn, run.node)?;
-        let peer = DeliveryPeer {
+        let peer = self.peers.entry(run.node).or_insert(DeliveryPeer {
             incarnation: run.incarnation,
             is_draining: false,
             running: 0,
-        };
-        self.peers.insert(run.node, peer);
+        });
+        peer.is_draining = false;
         self.changed_peers.insert(run.node);
 
         self.dispatch_all(txn)?;

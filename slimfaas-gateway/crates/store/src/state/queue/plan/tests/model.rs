@@ -401,13 +401,14 @@ impl Model {
     fn peer_up(&mut self, run: PeerRun) -> Reply {
         if self.process_of(run.node) != run {
             self.lose(run.node);
-            let peer = ModelPeer {
-                incarnation: run.incarnation,
-                is_draining: false,
-            };
-            self.peers.insert(run.node, peer);
-            self.dispatch_all();
         }
+
+        let peer = ModelPeer {
+            incarnation: run.incarnation,
+            is_draining: false,
+        };
+        self.peers.insert(run.node, peer);
+        self.dispatch_all();
         Reply::Done
     }
 

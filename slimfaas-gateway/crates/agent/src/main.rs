@@ -96,9 +96,9 @@ enum AgentCommand {
         /// Keep running afterwards and pass the pod's probes, which confirms the uninstall
         #[arg(long)]
         stay: bool,
-        /// Address of the probes
-        #[arg(long, env = "SLIMFAAS_AGENT_LISTEN", default_value = "0.0.0.0:3263")]
-        listen: SocketAddr,
+        /// Address of the probes [default: port 3263 of all addresses]
+        #[arg(long, env = "SLIMFAAS_AGENT_LISTEN")]
+        listen: Option<SocketAddr>,
     },
     /// Remove the programs from all nodes, and fail unless each node confirms it
     ///
@@ -291,7 +291,7 @@ fn detach(pins: Option<Pins>) -> anyhow::Result<String> {
     Ok(format!("removed {removed} pinned programs and maps\n"))
 }
 
-fn detach_and_stay(pins: Option<Pins>, listen: SocketAddr) -> anyhow::Result<String> {
+fn detach_and_stay(pins: Option<Pins>, listen: Option<SocketAddr>) -> anyhow::Result<String> {
     start_log("info")?;
 
     runtime()?.block_on(async {

@@ -89,9 +89,9 @@ pub struct RunOptions {
     /// Key of a taint to remove from this node once its pods are guarded
     #[arg(long, env = "SLIMFAAS_STARTUP_TAINT")]
     startup_taint: Option<String>,
-    /// Address of /health, /ready and /metrics
-    #[arg(long, env = "SLIMFAAS_AGENT_LISTEN", default_value = "0.0.0.0:3263")]
-    listen: SocketAddr,
+    /// Address of /health, /ready and /metrics [default: port 3263 of all addresses]
+    #[arg(long, env = "SLIMFAAS_AGENT_LISTEN")]
+    listen: Option<SocketAddr>,
     /// Cgroup to attach to [default: the root of the node's hierarchy]
     #[arg(long, env = "SLIMFAAS_CGROUP")]
     cgroup: Option<PathBuf>,
@@ -139,13 +139,8 @@ pub enum AgentError {
     #[error(transparent)]
     Kubernetes(#[from] ConnectError),
     /// The port for probes and metrics could not be bound.
-    #[error("cannot listen on {address}: {source}")]
-    Listen {
-        /// The value of `--listen`.
-        address: SocketAddr,
-        /// The underlying error.
-        source: io::Error,
-    },
+    #[error("cannot listen for probes and metrics: {0}; check --listen")]
+    Listen(#[source] io::Error),
     /// The freezer could not start.
     #[error(
         "cannot freeze pods: {0} (check the directory of --watchdog, and that the cgroups are \
@@ -199,13 +194,10 @@ enum ExitCause {
 
 /// Serves probes and metrics until the returned task is dropped.
 fn serve_status(
-    address: SocketAddr,
+    address: Option<SocketAddr>,
     status: Arc<Mutex<AgentStatus>>,
 ) -> Result<JoinSet<()>, AgentError> {
-    let listener = net::listen(address)
-        .and_then(net::TcpListener::from_std)
-        .map_err(|source| AgentError::Listen { address, source })?;
-
+    let listener = status::listen(address).map_err(AgentError::Listen)?;
     let server = net::status::serve(listener, move |path| status::answer(path, &status.lock()));
     Ok(JoinSet::from_iter([server]))
 }

@@ -1,5 +1,8 @@
 //! Answers `/health`, `/ready` and `/metrics` of the agent.
 
+use std::io;
+use std::net::SocketAddr;
+
 use std::collections::BTreeMap;
 
 use http::StatusCode;
@@ -8,6 +11,19 @@ use slimfaas_ebpf::contract::Counter;
 
 use super::kernel::{Forger, KernelCounters};
 use crate::limits::AgentLimit;
+use slimfaas_platform::net;
+
+/// The port of the probes and the metrics, which the chart's DaemonSet names.
+const STATUS_PORT: u16 = 3263;
+
+/// Listens on `address`. By default, listens in both IP families, since the kubelet probes a pod at
+/// its primary address.
+pub(crate) fn listen(address: Option<SocketAddr>) -> io::Result<net::TcpListener> {
+    match address {
+        Some(address) => net::listen(address).and_then(net::TcpListener::from_std),
+        None => net::listen_everywhere(STATUS_PORT),
+    }
+}
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AgentStatus {

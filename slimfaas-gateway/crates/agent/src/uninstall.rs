@@ -141,7 +141,7 @@ pub async fn uninstall(namespace: &str, timeout: Duration) -> Result<Uninstalled
 /// Fails if a pin cannot be removed, or `address` cannot be bound.
 pub async fn detach_and_stay(
     pins: Option<Pins>,
-    address: SocketAddr,
+    address: Option<SocketAddr>,
     mut termination: Termination,
 ) -> Result<(), UninstallError> {
     if let Some(pins) = pins {
@@ -151,9 +151,7 @@ pub async fn detach_and_stay(
         tracing::info!("no bpffs is mounted, so nothing is pinned");
     }
 
-    let listener = net::listen(address)
-        .and_then(net::TcpListener::from_std)
-        .map_err(UninstallError::Listen)?;
+    let listener = crate::status::listen(address).map_err(UninstallError::Listen)?;
     let server = net::status::serve(listener, |_path| (StatusCode::OK, String::new()));
     tokio::select! {
         biased;

@@ -265,4 +265,16 @@ mod tests {
         assert_eq!(socket.tcp_keepalive_time().unwrap(), KEEPALIVE_IDLE);
         assert_eq!(socket.tcp_keepalive_retries().unwrap(), 3);
     }
+
+    #[tokio::test]
+    async fn listens_everywhere_in_each_ip_family_of_the_machine() {
+        let listener = listen_everywhere(0).unwrap();
+        let port = listener.local_addr().unwrap().port();
+
+        for loopback in ["127.0.0.1", "::1"] {
+            let has_family = std::net::TcpListener::bind((loopback, 0)).is_ok();
+            let connected = std::net::TcpStream::connect((loopback, port));
+            assert_eq!(connected.is_ok(), has_family, "{loopback}");
+        }
+    }
 }

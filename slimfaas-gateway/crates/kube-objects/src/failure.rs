@@ -363,15 +363,18 @@ fn event_severity(event: &Event) -> Option<FailureSeverity> {
 
 /// The latest [`StartEvent`] of each object. Events outlive their causes, so they only explain what
 /// a status confirms.
+///
+/// An Event can name any UID, so the key includes the namespace in which it was written.
 #[derive(Default)]
-pub struct StartEvents(BTreeMap<Uid, StartEvent>);
+pub struct StartEvents(BTreeMap<(String, Uid), StartEvent>);
 
 impl StartEvents {
     /// Stores an Event, unless a later one about the same object is known.
     pub fn put(&mut self, event: StartEvent) {
-        let stored = self.0.get(&event.about);
+        let key = (event.namespace.clone(), Uid::clone(&event.about));
+        let stored = self.0.get(&key);
         if stored.is_none_or(|stored| stored.at <= event.at) {
-            self.0.insert(Uid::clone(&event.about), event);
+            self.0.insert(key, event);
         }
 
         if self.0.len() > EVENTS_MAX {
@@ -388,8 +391,8 @@ impl StartEvents {
 
         let rank = |event: &&StartEvent| (Reverse(counts[&*event.namespace]), event.at);
         if let Some(oldest) = self.0.values().min_by_key(rank) {
-            let object = Uid::clone(&oldest.about);
-            self.0.remove(&object);
+            let key = (oldest.namespace.clone(), Uid::clone(&oldest.about));
+            self.0.remove(&key);
         }
     }
 
@@ -399,8 +402,9 @@ impl StartEvents {
     }
 
     /// Returns the latest failure of the pod, StatefulSet or Job with this UID.
-    pub fn about(&self, object: &str) -> Option<&StartFailure> {
-        self.0.get(object).map(|event| &event.failure)
+    pub fn about(&self, namespace: &str, object: &str) -> Option<&StartFailure> {
+        let event = self.0.get(&(namespace.to_owned(), object.into()))?;
+        Some(&event.failure)
     }
 }
 
@@ -547,7 +551,7 @@ mod tests {
         events.put(event("pod", 1, "FailedMount"));
         events.remove(&"pod-FailedMount".into());
         assert_eq!(
-            events.about("pod").map(|failure| &*failure.reason),
+            events.about("shop", "pod").map(|failure| &*failure.reason),
             Some("Pulling")
         );
 
@@ -559,7 +563,23 @@ mod tests {
             events.put(event(&number.to_string(), 3, "Unhealthy"));
         }
         assert_eq!(events.0.len(), EVENTS_MAX);
-        assert_eq!(events.about("pod"), None);
-        assert!(events.about("neighbour").is_some());
+        assert_eq!(events.about("shop", "pod"), None);
+        assert!(events.about("quiet", "neighbour").is_some());
+    }
+
+    #[test]
+    fn an_event_of_another_namespace_neither_explains_nor_displaces() {
+        let mut events = StartEvents::default();
+        events.put(event("pod", 1, "Pulling"));
+
+        for about in ["pod", "other"] {
+            events.put(StartEvent {
+                namespace: "rival".to_owned(),
+                ..event(about, 2, "FailedCreate")
+            });
+        }
+
+        assert_eq!(&*events.about("shop", "pod").unwrap().reason, "Pulling");
+        assert_eq!(events.about("shop", "other"), None);
     }
 }

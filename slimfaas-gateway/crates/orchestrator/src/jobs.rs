@@ -56,7 +56,7 @@ pub trait JobRunner: Send + Sync + 'static {
 
     /// Returns why the orchestrator last denied the creation of a run, to any gateway. Sends no
     /// request.
-    fn creation_failure(&self, _run: RunId) -> Option<String> {
+    fn creation_failure(&self, _run: &RunName) -> Option<String> {
         None
     }
 

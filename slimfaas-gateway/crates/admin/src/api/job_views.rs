@@ -156,7 +156,10 @@ fn reason(jobs: &Jobs, id: RunId, run: &JobRun, observed_runs: &SeenRuns) -> Opt
         }
         RunPhase::Started {
             is_created: false, ..
-        } => jobs.runner.creation_failure(id),
+        } => jobs.runner.creation_failure(&RunName {
+            id,
+            job: run.job.clone(),
+        }),
         RunPhase::Started { .. } | RunPhase::Deleting { .. } => observed,
         RunPhase::Finished { end, .. } => match end {
             // The stored reason may be truncated.

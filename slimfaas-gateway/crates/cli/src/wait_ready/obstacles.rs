@@ -33,6 +33,7 @@ pub(super) enum Component {
 
 /// The progress of a StatefulSet or a DaemonSet.
 pub(super) struct ComponentRollout {
+    namespace: String,
     uid: String,
     /// The counts below refer to the present spec.
     is_observed: bool,
@@ -57,6 +58,7 @@ impl ComponentRollout {
     pub(super) fn of_stateful_set(set: StatefulSet) -> Self {
         let status = set.status.unwrap_or_default();
         Self {
+            namespace: set.metadata.namespace.unwrap_or_default(),
             uid: set.metadata.uid.unwrap_or_default(),
             is_observed: status.observed_generation == set.metadata.generation,
             desired: set.spec.and_then(|spec| spec.replicas).unwrap_or(1),
@@ -68,6 +70,7 @@ impl ComponentRollout {
     pub(super) fn of_daemon_set(set: DaemonSet) -> Self {
         let status = set.status.unwrap_or_default();
         Self {
+            namespace: set.metadata.namespace.unwrap_or_default(),
             uid: set.metadata.uid.unwrap_or_default(),
             is_observed: status.observed_generation == set.metadata.generation,
             desired: status.desired_number_scheduled,
@@ -114,7 +117,7 @@ impl Component {
             Some(rollout) if rollout.desired == 0 => {
                 broken("NoPods", "its desired number of pods is 0")
             }
-            Some(rollout) => match events.about(&rollout.uid) {
+            Some(rollout) => match events.about(&rollout.namespace, &rollout.uid) {
                 // An admission controller or a quota has rejected a pod.
                 Some(failure) if lacks_pods => failure.clone(),
                 _ => StartFailure::new(
@@ -146,7 +149,8 @@ impl Component {
         shorten_exit_messages(status);
 
         let spec = pod.spec.as_ref()?;
-        let reported = events.about(&pod.uid()?).cloned();
+        let namespace = pod.namespace().unwrap_or_default();
+        let reported = events.about(&namespace, &pod.uid()?).cloned();
         let failure = match (pod_failure(&pod), reported) {
             (_, Some(event)) if spec.node_name.is_none() && awaits_node(&event) => event,
             (Some(failure), _) => failure,
@@ -310,6 +314,7 @@ mod tests {
         (timeout, cause): (Duration, &str),
     ) {
         let rollout = ComponentRollout {
+            namespace: String::new(),
             uid: WORKLOAD_UID.to_owned(),
             is_observed: true,
             desired: 1,

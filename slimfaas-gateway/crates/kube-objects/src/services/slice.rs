@@ -110,7 +110,8 @@ pub struct PodReference {
 impl ServiceSlice {
     /// Returns a slice without ports and endpoints.
     pub fn new(function: &FunctionId, service: &str, path: RoutePath, is_ipv6: bool) -> Self {
-        let hash = stable_hash(&[function.name.as_bytes(), &[is_ipv6.into()]]);
+        // Cilium before 1.18.8 confuses slices of the same name in different namespaces.
+        let hash = stable_hash(&[function.namespace.as_bytes(), function.name.as_bytes(), &[is_ipv6.into()]]);
 
         Self {
             name: format!("slimfaas-{service}-{:08x}", hash >> 32),
@@ -469,5 +470,15 @@ mod tests {
             manifest["metadata"]["annotations"] = json!({});
             assert_eq!(read(&manifest), None);
         }
+    }
+
+    #[test]
+    fn copies_of_an_application_have_slices_of_different_names() {
+        let [first, second] = ["pr-1", "pr-2"].map(|namespace| {
+            let function = FunctionId::new(namespace, "shop");
+            ServiceSlice::new(&function, "shop", RoutePath::Switched, false).name
+        });
+
+        assert_ne!(first, second);
     }
 }

@@ -134,7 +134,7 @@ impl FailureHistory {
             return StartFailure::new(FailureSeverity::Slow, "Terminating", &message);
         }
 
-        let event = self.events.about(&workload.uid);
+        let event = self.events.about(&workload.id.namespace, &workload.uid);
         if let Some(failure) = workload.failure.as_ref().or(event) {
             return failure.clone();
         }
@@ -169,14 +169,14 @@ impl FailureHistory {
         } else if !ended.is_empty() {
             ended.iter().find_map(|pod| pod.failure.clone())
         } else {
-            self.events.about(uid).cloned()
+            self.events.about(&job.namespace, uid).cloned()
         };
         failure.filter(|failure| failure.severity > FailureSeverity::Slow)
     }
 
     /// Returns why a pod is not ready, or `None` if neither its status nor its latest Event says.
     fn pod_failure(&self, pod: &PodFacts) -> Option<StartFailure> {
-        let Some(event) = self.events.about(&pod.uid) else {
+        let Some(event) = self.events.about(&pod.namespace, &pod.uid) else {
             return pod.failure.clone();
         };
 

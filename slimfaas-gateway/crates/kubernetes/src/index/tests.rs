@@ -1076,7 +1076,9 @@ fn past_failures_do_not_explain_later_starts() {
     let mut index = index();
     index.put_workload(stateful_set("s", "db"));
     for (about, reason) in [("s", "FailedCreate"), ("a", "FailedMount")] {
-        let metadata = json!({"uid": reason, "creationTimestamp": "1970-01-01T00:00:00Z"});
+        let metadata = json!({
+            "namespace": DEMO, "uid": reason, "creationTimestamp": "1970-01-01T00:00:00Z",
+        });
         let event =
             json!({"metadata": metadata, "involvedObject": {"uid": about}, "reason": reason});
         index
@@ -1127,7 +1129,8 @@ fn an_announced_node_explains_a_pod_until_it_is_scheduled() {
         });
         assert_eq!(severity(&index), Some(Delayed));
 
-        let metadata = json!({"uid": "e", "creationTimestamp": "1970-01-01T00:00:00Z"});
+        let metadata =
+            json!({"namespace": DEMO, "uid": "e", "creationTimestamp": "1970-01-01T00:00:00Z"});
         let about = json!({"uid": &*scheduled.uid});
         let event = json!({"metadata": metadata, "involvedObject": about, "reason": reason});
         let event = StartEvent::of(decoded(&event)).expect("about a start");

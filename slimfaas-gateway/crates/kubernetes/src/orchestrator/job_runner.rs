@@ -13,7 +13,6 @@ use slimfaas_kube_objects::client::{
 };
 use slimfaas_kube_objects::object::JOB;
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::id::RunId;
 use slimfaas_model::job::RunSpec;
 use slimfaas_orchestrator::OrchestratorFuture;
 use slimfaas_orchestrator::jobs::{
@@ -259,11 +258,11 @@ impl JobRunner for KubeOrchestrator {
         Box::pin(self.open_run_log(run, follow))
     }
 
-    fn creation_failure(&self, run: RunId) -> Option<String> {
+    fn creation_failure(&self, run: &RunName) -> Option<String> {
         self.index()
             .failures
             .events
-            .about(&run.to_string())
+            .about(&run.job.namespace, &run.id.to_string())
             .map(ToString::to_string)
     }
 

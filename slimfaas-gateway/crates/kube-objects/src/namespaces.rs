@@ -43,25 +43,22 @@ pub fn apply_policy(policy: &NamespacePolicy, name: &str, namespace: &mut Object
         return;
     }
 
-    // A namespace may have opted out, or belong to another installation. If it has joined this one,
-    // a dry run must neither end its sleep nor change its settings.
+    // A namespace may have opted out, belong to another installation, or have joined this one. A dry
+    // run must not change the last, so it could not show what a real policy would do there.
     let mut labels = effective_labels(namespace);
-    let has_chosen = labels.contains_key(SERVED_BY) || labels.contains_key(&policy.joins.key);
-    let mode = NamespaceAnnotations::of(&policy.annotations).run_mode();
-    if has_chosen && (mode.is_dry() || !policy.joins.is_among(&labels)) {
+    if labels.contains_key(SERVED_BY) || labels.contains_key(&policy.joins.key) {
         return;
     }
 
     // The new group must not imply the default installation.
-    labels
-        .entry(SERVED_BY.to_owned())
-        .or_insert_with(|| NO_INSTALLATION.to_owned());
+    labels.insert(SERVED_BY.to_owned(), NO_INSTALLATION.to_owned());
     labels.insert(policy.joins.key.clone(), policy.joins.value.clone());
     namespace.labels = Some(labels);
 
     let own_annotations = namespace.annotations.take().unwrap_or_default();
     let mut annotations = policy.annotations.clone();
     annotations.insert(GROUP.to_owned(), name.to_owned());
+    let mode = NamespaceAnnotations::of(&policy.annotations).run_mode();
     if mode.is_dry() && !own_annotations.contains_key(DRY_RUN) {
         annotations.insert(OBSERVED.to_owned(), String::new());
     }
@@ -154,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn a_policy_gives_defaults_and_a_dry_one_leaves_existing_groups_alone() {
+    fn a_policy_gives_defaults_and_leaves_existing_groups_alone() {
         use serde_json::json;
         const DRY: &str = "SlimFaas/DryRun";
         const NO_WAKE: &str = "SlimFaas/NoWake";
@@ -171,11 +168,7 @@ mod tests {
                 json!({GROUP: "pr-1", NO_WAKE: "", DRY: "false"}),
             ),
             ("true", json!({GROUP: "shop"}), json!({GROUP: "shop"})),
-            (
-                "false",
-                json!({GROUP: "shop"}),
-                json!({GROUP: "shop", NO_WAKE: "default", DRY: "false"}),
-            ),
+            ("false", json!({GROUP: "shop"}), json!({GROUP: "shop"})),
         ] {
             let policy = json!({
                 "matchLabels": {}, "except": [], "joins": {"key": SERVED_BY, "value": "default"},
@@ -201,5 +194,24 @@ mod tests {
         check(&[(GROUP, "shop")], &[("team", "a")], Some("default"));
         check(&[(GROUP, "shop")], &[(SERVED_BY, "other")], Some("other"));
         check(&[], &[(SERVED_BY, "default")], Some("default"));
+    }
+
+    #[test]
+    fn a_policy_makes_no_group_of_a_namespace_that_has_joined_for_its_functions() {
+        for dry_run in ["true", "false"] {
+            let policy = serde_json::json!({
+                "matchLabels": {}, "except": [], "joins": {"key": SERVED_BY, "value": "default"},
+                "annotations": {DRY_RUN: dry_run},
+            });
+            let policy = serde_json::from_str(&policy.to_string()).unwrap();
+            let mut namespace = ObjectMeta {
+                labels: Some([(SERVED_BY.to_owned(), "default".to_owned())].into()),
+                ..ObjectMeta::default()
+            };
+
+            apply_policy(&policy, "shop", &mut namespace);
+
+            assert_eq!(namespace.annotations, None, "{dry_run}");
+        }
     }
 }

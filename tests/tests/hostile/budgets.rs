@@ -199,10 +199,15 @@ fn large_services_cost_nothing_until_their_namespace_opts_in_and_then_close_only
         tenants.delete_services()?;
         tenants.await_function("web.rival")?;
 
+        // One object beyond the bounds costs its namespace no function.
         tenants.create_services(1, 100_000)?;
-        tenants.await_excess("object_size")?;
-        tenants.delete_services()?;
+        wait("the object in the log", || {
+            Ok(tenants.gateway.log().contains("too large to read"))
+        })?;
+        tenants.plane.create(&function("rival", "later"))?;
+        tenants.await_function("later.rival")?;
         tenants.await_function("web.rival")?;
+        tenants.delete_services()?;
 
         tenants.set_label("rival", None)?;
         wait("the end of web", || {

@@ -371,7 +371,7 @@ fn the_largest_objects_take_little_memory_also_at_a_restart() -> Result<()> {
 }
 
 #[test]
-fn beyond_the_bounds_a_pod_is_closed_and_a_sleeping_workload_is_restored() -> Result<()> {
+fn beyond_the_bounds_a_sleeping_workload_is_restored_and_only_a_private_pod_is_closed() -> Result<()> {
     let Some(plane) = start_plane("beyond_the_bounds")? else {
         return Ok(());
     };
@@ -408,15 +408,50 @@ fn beyond_the_bounds_a_pod_is_closed_and_a_sleeping_workload_is_restored() -> Re
         .until(|| Ok(plane.get(&format!("{path}/scale"))?["spec"]["replicas"] == 3))
         .with_context(|| gateway.log())?;
 
-    let pod = plane.create(&small("Pod", SERVED, "public"))?;
-    plane.patch(&object_path(&pod), &excess)?;
-    agent.add_cgroup(&pod)?;
-    wait_until("a guard", TIMEOUT, || {
-        let exceeded = agent.metric(
-            "slimfaas_agent_limits_exceeded_total",
-            &["limit=\"pod_size\""],
-        )?;
-        Ok(exceeded > 0 && agent.metric("slimfaas_agent_guarded_pods", &[])? == 1)
-    })
-    .with_context(|| agent.server.output())
+    // The agent reads the pods in this order, so it has decided on the first when it guards the last.
+    for (name, annotations) in [
+        ("plain", json!({})),
+        ("public", json!({"SlimFaas/Function": "true"})),
+        (
+            "private",
+            json!({"SlimFaas/Function": "true", "SlimFaas/DefaultVisibility": "Private"}),
+        ),
+    ] {
+        let mut pod = small("Pod", SERVED, name);
+        pod["metadata"]["annotations"] = annotations;
+        pod["metadata"]["annotations"]["large"] = Filling::Escapes.of(200_000);
+        agent.add_cgroup(&plane.create(&pod)?)?;
+    }
+
+    let guarded_pods = || agent.metric("slimfaas_agent_guarded_pods", &[]);
+    wait_until("a guard", TIMEOUT, || Ok(guarded_pods()? > 0))
+        .with_context(|| agent.server.output())?;
+    ensure!(guarded_pods()? == 1, "{}", agent.server.output());
+    Ok(())
+}
+
+#[test]
+fn an_object_beyond_the_bounds_is_named_and_costs_its_neighbours_only_their_sleep() -> Result<()> {
+    let Some(plane) = start_plane("an_object_beyond_the_bounds")? else {
+        return Ok(());
+    };
+    plane.create(&small("Deployment", SERVED, "web"))?;
+    let gateway = plane.install(&[])?.start_gateway(&[], None)?;
+    let await_status = |name: &str, status: u16, is_expected: &dyn Fn(&str) -> bool| {
+        wait_until(&format!("the status of {name}"), TIMEOUT, || {
+            let answer = gateway.administer(&format!("/status-function/{name}.{SERVED}"))?;
+            Ok(answer.status == status && is_expected(&answer.text()))
+        })
+        .with_context(|| gateway.log())
+    };
+    let names_object = |text: &str| text.contains("deployments/large is too large");
+
+    let inflation = Inflation("Deployment", SOURCES, Filling::Empties, 10_000);
+    create(&plane, inflation, SERVED, "large")?;
+    await_status("web", 200, &names_object)?;
+    await_status("large", 503, &names_object)?;
+
+    plane.delete(&object_path(&small("Deployment", SERVED, "large")))?;
+    await_status("web", 200, &|text| !names_object(text))?;
+    await_status("large", 404, &|_| true)
 }

@@ -13,6 +13,7 @@ use std::fmt::{self, Debug, Write};
 
 use kube::core::ObjectMeta;
 use serde_json::Value;
+use slimfaas_config::annotations::is_ours;
 
 use self::scanner::ObjectScanner;
 
@@ -30,11 +31,27 @@ const DEPTH_MAX: usize = 64;
 /// set it, and no outline can be written back.
 const OUTLINE_MARK: &str = "exceeds the bounds";
 
+/// The value of that annotation if the outline lacks some of the object's `SlimFaas/…` annotations.
+const OMITS_SETTINGS: &str = "omits settings";
+
 /// Returns whether an object exceeds the bounds or cannot be decoded, so that most of its fields
 /// are missing. The reader must assume the worst about them.
 pub fn is_outline(metadata: &ObjectMeta) -> bool {
     let annotations = metadata.annotations.as_ref();
     annotations.is_some_and(|annotations| annotations.contains_key(OUTLINE_MARK))
+}
+
+/// Returns whether an outline lacks `SlimFaas/…` annotations that its object has: those of a pod
+/// template, or very large ones.
+pub fn omits_settings(metadata: &ObjectMeta) -> bool {
+    let mut annotations = metadata.annotations.iter().flatten();
+    annotations.any(|(key, value)| key == OUTLINE_MARK && value == OMITS_SETTINGS)
+}
+
+/// Returns whether the object of an outline has a `SlimFaas/…` annotation anywhere.
+pub fn has_settings(metadata: &ObjectMeta) -> bool {
+    let mut annotations = metadata.annotations.iter().flatten();
+    omits_settings(metadata) || annotations.any(|(key, _)| is_ours(key))
 }
 
 /// Parses the JSON in an annotation, unless it is invalid or exceeds the bounds of an object.
@@ -102,6 +119,31 @@ mod tests {
         assert_eq!(workload.generation, Some(7));
         assert_eq!(workload.function, None);
         assert!(workload.recreates);
+    }
+
+    #[test]
+    fn an_outline_keeps_our_annotations_or_says_that_it_omits_some() {
+        let large = "x".repeat(100_000);
+        let function = json!({"SlimFaas/Function": "true"});
+        let outline = |annotations: Value, template_annotations: &Value| {
+            let template = json!({"metadata": {"annotations": template_annotations}});
+            let object: kube::core::DynamicObject = outlined(&json!({
+                "metadata": {"annotations": annotations},
+                "spec": {"template": template, "args": ["SlimFaas/Function"]},
+            }));
+            object.metadata
+        };
+
+        let foreign = outline(json!({"applied": large}), &json!({"a": "SlimFaas/"}));
+        assert!(is_outline(&foreign) && !has_settings(&foreign));
+
+        let beside_large = outline(json!({"A": large, "SlimFaas/Port": "8,0}", "z": ""}), &json!({}));
+        assert!(has_settings(&beside_large) && !omits_settings(&beside_large));
+        assert_eq!(beside_large.annotations.unwrap()["SlimFaas/Port"], "8,0}");
+
+        assert!(omits_settings(&outline(json!({}), &function)));
+        assert!(omits_settings(&outline(json!({"SlimFaas/Port": large}), &function)));
+        assert!(omits_settings(&outline(json!({"SlimFaas/Port": large}), &json!({}))));
     }
 
     #[test]

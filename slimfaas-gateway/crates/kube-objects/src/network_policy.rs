@@ -24,8 +24,6 @@ use crate::object::Uid;
 use crate::pod_spec::serving::is_tcp;
 use crate::services::wake_service::POD_NAME_LABEL;
 
-/// Maximum size of a policy's spec as JSON. A larger one is not kept, and matches as unknown.
-const SPEC_BYTES_MAX: usize = 16 * 1024;
 /// Maximum size of a pod's labels. Larger ones are not kept, and match as unknown.
 const LABEL_BYTES_MAX: usize = 4096;
 
@@ -161,7 +159,7 @@ pub struct PolicyFacts {
     pub namespace: String,
     /// Name of the policy.
     pub name: String,
-    /// The pods to which the policy applies; `None` if the policy is too large.
+    /// The pods to which the policy applies; `None` if even its selector is too large.
     pods: Option<Selector>,
     /// The rules of each type; `None` if the policy does not isolate in that direction.
     ingress: Option<Vec<PolicyRule>>,
@@ -189,6 +187,8 @@ pub enum PolicyPeer {
     },
     /// A block of IP addresses.
     Addresses(IPBlock),
+    /// The peers of a policy that is too large to read.
+    Unread,
 }
 
 /// A label selector, whose requirements must all hold.
@@ -212,25 +212,19 @@ impl PolicyFacts {
     pub fn of(object: NetworkPolicy) -> Option<Self> {
         let is_outline = bounds::is_outline(&object.metadata);
         let spec = object.spec.unwrap_or_default();
-        let mut policy = Self {
-            uid: object.metadata.uid?.into(),
-            namespace: object.metadata.namespace?,
-            name: object.metadata.name?,
-            pods: None,
-            ingress: Some(Vec::new()),
-            egress: Some(Vec::new()),
-        };
-        if is_outline || !serde_json::to_vec(&spec).is_ok_and(|json| json.len() <= SPEC_BYTES_MAX) {
-            return Some(policy);
-        }
+        let namespace = object.metadata.namespace?;
 
         let mut ingress = Vec::new();
         for rule in spec.ingress.unwrap_or_default() {
-            ingress.push(PolicyRule::new(rule.ports, rule.from, &policy.namespace));
+            ingress.push(PolicyRule::new(rule.ports, rule.from, &namespace));
         }
         let mut egress = Vec::new();
         for rule in spec.egress.unwrap_or_default() {
-            egress.push(PolicyRule::new(rule.ports, rule.to, &policy.namespace));
+            egress.push(PolicyRule::new(rule.ports, rule.to, &namespace));
+        }
+        if is_outline {
+            ingress.push(PolicyRule::unread());
+            egress.push(PolicyRule::unread());
         }
 
         // Manifests may lack the types, which the API server derives in this way.
@@ -242,10 +236,25 @@ impl PolicyFacts {
             }
         }
 
-        policy.pods = Some(Selector::new(spec.pod_selector.unwrap_or_default()));
-        policy.ingress = rules_if_listed(&types, "Ingress", ingress);
-        policy.egress = rules_if_listed(&types, "Egress", egress);
-        Some(policy)
+        let pods = match spec.pod_selector {
+            None if is_outline => None,
+            selector => Some(Selector::new(selector.unwrap_or_default())),
+        };
+        Some(Self {
+            uid: object.metadata.uid?.into(),
+            namespace,
+            name: object.metadata.name?,
+            pods,
+            ingress: rules_if_listed(&types, "Ingress", ingress),
+            egress: rules_if_listed(&types, "Egress", egress),
+        })
+    }
+
+    /// Returns whether the policy may isolate `subject` by rules that were too large to read.
+    pub fn has_unread_rules(&self, direction: PolicyType, subject: PolicyParty<'_>) -> bool {
+        let first_rule = self.rules(direction).and_then(<[_]>::first);
+        first_rule.is_some_and(|rule| rule.peers == [PolicyPeer::Unread])
+            && self.isolates(direction, subject) != PolicyMatch::No
     }
 
     /// Returns whether the policy isolates pods of its namespace in one direction.
@@ -351,6 +360,13 @@ impl PolicyRule {
         }
     }
 
+    fn unread() -> Self {
+        Self {
+            ports: Vec::new(),
+            peers: vec![PolicyPeer::Unread],
+        }
+    }
+
     fn covers(&self, ports: DestinationPorts<'_>) -> bool {
         self.ports.is_empty() || self.ports.iter().any(|entry| ports.are_covered_by(entry))
     }
@@ -397,7 +413,7 @@ impl PolicyPeer {
 
     fn steps(&self) -> usize {
         match self {
-            Self::Everyone => 1,
+            Self::Everyone | Self::Unread => 1,
             Self::Pods { namespaces, pods } => 1 + namespaces.steps() + pods.steps(),
             Self::Addresses(block) => 1 + block.except.as_ref().map_or(0, Vec::len),
         }
@@ -411,6 +427,7 @@ impl PolicyPeer {
                 .matches_namespace(party.namespace)
                 .min(pods.matches_pod(party.labels)),
             Self::Addresses(block) => block_matches(block, party.address),
+            Self::Unread => PolicyMatch::Unknown,
         }
     }
 
@@ -441,7 +458,7 @@ impl PolicyPeer {
     /// Returns whether a gateway that serves these namespaces recognizes all matching clients.
     pub fn is_recognizable(&self, served: &[String]) -> bool {
         let Self::Pods { namespaces, pods } = self else {
-            return true;
+            return *self != Self::Unread;
         };
 
         let is_by_name = namespaces

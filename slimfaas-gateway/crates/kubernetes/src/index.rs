@@ -107,7 +107,9 @@ use self::remedies::WakeRemedy;
 use self::replicas::FunctionReplicas;
 use self::services::{ServiceIndex, ServiceVersions};
 use self::wishes::WishIndex;
-use self::workloads::{ParsedFunction, TrackedWorkload, WorkloadChange, WorkloadIndex};
+use self::workloads::{
+    ParsedFunction, TrackedWorkload, WorkloadChange, WorkloadIndex, function_ids,
+};
 use crate::readiness::ProbeResult;
 
 /// The objects that watches have reported, with the results of probes.
@@ -224,6 +226,24 @@ impl Index {
             return Vec::new();
         }
         self.parse_namespaces(|namespace| namespace == name)
+    }
+
+    /// Stores an object that is too large to read for each namespace that has any, and returns the
+    /// workloads of the namespaces for which that is a change.
+    pub(crate) fn set_oversized(
+        &mut self,
+        oversized: BTreeMap<Arc<str>, Arc<str>>,
+    ) -> Vec<FunctionId> {
+        let former = std::mem::replace(&mut self.namespaces.oversized, oversized);
+        let current = &self.namespaces.oversized;
+
+        let mut changed: BTreeSet<_> = former.keys().chain(current.keys()).collect();
+        changed.retain(|name| former.get(*name) != current.get(*name));
+        function_ids(
+            changed
+                .into_iter()
+                .flat_map(|name| self.workloads.in_namespace(name)),
+        )
     }
 
     /// Stores the mesh settings of a namespace, and returns the workloads that they may affect.

@@ -50,7 +50,7 @@ impl FactPurpose {
 
 /// The changes that a watch delivers. Most methods concern those with an object's facts.
 pub(crate) trait Charged: Send + 'static {
-    /// Whether an object beyond the decoder's bounds leaves its namespace not evaluable.
+    /// Whether an object beyond the decoder's bounds keeps the groups of its namespace up.
     const MUST_BE_READABLE: bool = true;
 
     fn purpose(&self) -> FactPurpose;
@@ -142,14 +142,18 @@ impl FactIntake {
         read: impl Fn(K) -> Option<C> + Clone + Send + 'static,
         notify: impl Fn(WatchNotice) -> C + Send + 'static,
     ) -> BoxStream<'static, TenantChange<C>> {
+        let path = api.resource_url();
+        let resource: Arc<str> = path.rsplit('/').next().unwrap_or(path).into();
+
         let open = move |namespace: Option<&str>| -> ObjectEvents<C> {
             let objects = match namespace {
                 Some(namespace) => api.collection().within(namespace),
                 None => api.collection(),
             };
             let read = read.clone();
+            let resource = Arc::clone(&resource);
             watch(objects)
-                .map(move |event| event.map(|event| filter::read_event(event, &read)))
+                .map(move |event| event.map(|event| filter::read_event(&resource, event, &read)))
                 .boxed()
         };
         self.filter(WatchFilter::new(

@@ -59,6 +59,12 @@ impl OfflineIndex {
         self.index.set_namespace_mesh(name, settings);
     }
 
+    /// Records that an `object` of a namespace is too large to read.
+    pub fn set_oversized(&mut self, namespace: &str, object: &str) {
+        self.index
+            .set_oversized([(namespace.into(), object.into())].into());
+    }
+
     /// Stores a DestinationRule of any namespace. It applies to the Services that are added later.
     pub fn add_subset_rule(&mut self, rule: SubsetRule) {
         self.index.put_subset_rule(rule);

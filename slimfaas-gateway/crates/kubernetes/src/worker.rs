@@ -68,7 +68,7 @@ struct KubeWorker {
     turns: TurnQueue,
     /// The ledger's listing, as last seen.
     admitted: Listing,
-    /// The ledger's listing of the optional kinds, as last seen.
+    /// The ledger's listing of the optional kinds and the readable objects, as last seen.
     optional_listing: Listing,
     /// Time of the ledger's next attempt to list a namespace.
     next_retry: Option<Instant>,

@@ -9,6 +9,7 @@ use hyper::body::{Body as _, Incoming};
 use slimfaas_model::access::path::RequestPath;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::spec::UpstreamProtocol;
+use slimfaas_registry::PolicyOutcome;
 use slimfaas_registry::view::{Function, View};
 
 use crate::authorize::call::AuthorizedCall;
@@ -329,11 +330,17 @@ async fn authorize_by_current_view(
     // A function whose NetworkPolicies reject the caller looks like an unknown one.
     if let Some(called) = &function
         && !connection.passes_policies(called)
-        && !Box::pin(connection.passes_policies_as_new_pod(called)).await
     {
-        connection.record_denial_by("NetworkPolicy", called);
-        function = None;
+        match Box::pin(connection.policy_outcome_as_new_pod(called)).await {
+            PolicyOutcome::Allowed => {}
+            PolicyOutcome::Unreadable => return Err(Rejection::NotListed),
+            PolicyOutcome::Denied => {
+                connection.record_denial_by("NetworkPolicy", called);
+                function = None;
+            }
+        }
     }
+
     // The caller need not be identified if a Service's port has authorized the whole connection, or
     // if the path is public.
     if let Some(function) = &function {

@@ -34,11 +34,22 @@ pub struct PolicyQuery<'a> {
     pub port: u16,
 }
 
+/// The answer of NetworkPolicies to one client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PolicyOutcome {
+    /// The policies admit the client.
+    Allowed,
+    /// The policies reject the client, or depend on facts that no gateway has.
+    Denied,
+    /// The policies of the function exceed the gateway's limits, or could not be listed.
+    Unreadable,
+}
+
 /// The decision of NetworkPolicies on a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PolicyVerdict {
-    /// The client could connect to the pods directly.
-    pub is_allowed: bool,
+    /// Whether the client could connect to the pods directly.
+    pub outcome: PolicyOutcome,
     /// The client may be a new pod, for which the decision would be the opposite.
     pub is_provisional: bool,
 }
@@ -46,14 +57,19 @@ pub struct PolicyVerdict {
 impl PolicyVerdict {
     /// The final decision to allow a connection.
     pub const ALLOW: Self = Self {
-        is_allowed: true,
+        outcome: PolicyOutcome::Allowed,
         is_provisional: false,
     };
     /// The final decision to close a connection.
     pub const DENY: Self = Self {
-        is_allowed: false,
+        outcome: PolicyOutcome::Denied,
         is_provisional: false,
     };
+
+    /// Returns whether the connection may go on.
+    pub fn is_allowed(self) -> bool {
+        self.outcome == PolicyOutcome::Allowed
+    }
 }
 
 /// Identifies the caller of an accepted connection by its addresses, for connections without an

@@ -14,18 +14,19 @@ pub enum Listing {
 }
 
 /// The reason why some objects of a namespace are unknown.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ListState {
     /// The list of a custom kind has failed, or the namespace has only just opted in. No request
     /// waits for the rest.
     Partial,
-    /// The namespace exceeds its budget. It has no functions, and nothing in it sleeps.
+    /// The namespace exceeds its budget. No group in it sleeps, and it has no functions unless the
+    /// cause is [`Excess::ObjectSize`].
     NotEvaluable(Excess),
 }
 
 /// The part of its budget that a namespace exceeds. The message includes the remedy.
 #[derive(
-    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error, strum::IntoStaticStr,
+    Clone, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error, strum::IntoStaticStr,
 )]
 #[strum(serialize_all = "snake_case")]
 pub enum Excess {
@@ -35,11 +36,9 @@ pub enum Excess {
          raise the gateway's memory limit"
     )]
     Memory,
-    /// The size of one object.
-    #[error(
-        "one of its objects is too large to read; shrink or delete it (the gateway's log names it)"
-    )]
-    ObjectSize,
+    /// The size of this object, which has `SlimFaas/…` annotations and so may be a function or a job.
+    #[error("{0} is too large to read; shrink it, for example with envFrom")]
+    ObjectSize(Arc<str>),
     /// The work of matching selectors against workloads.
     #[error(
         "matching its NetworkPolicies and Services against its workloads takes too much work; \
@@ -73,7 +72,7 @@ impl Listing {
     pub fn state(&self, namespace: &str) -> Option<ListState> {
         match self {
             Self::Nothing => None,
-            Self::AllExcept(unlisted) => unlisted.get(namespace).copied(),
+            Self::AllExcept(unlisted) => unlisted.get(namespace).cloned(),
         }
     }
 
@@ -108,8 +107,9 @@ impl Listing {
 
         let mut unlisted = own.clone();
         for (namespace, state) in others {
-            let merged = unlisted.entry(Arc::clone(namespace)).or_insert(*state);
-            *merged = (*merged).max(*state);
+            if unlisted.get(namespace).is_none_or(|own| own < state) {
+                unlisted.insert(Arc::clone(namespace), state.clone());
+            }
         }
         Self::AllExcept(unlisted)
     }

@@ -563,11 +563,21 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_that_outgrows_the_bounds_is_closed() {
-        let outline = WatchedPod::of(&outlined(&loki()), "node").unwrap();
+    fn a_pod_that_outgrows_the_bounds_is_closed_only_if_it_may_have_asked_for_that() {
+        let large = "x".repeat(100_000);
 
-        let access = access_after([pod_event(), PlanEvent::Pod(outline)]);
+        for (key, value, is_guarded) in [
+            ("applied", &*large, false),
+            ("SlimFaas/DefaultVisibility", "Private", true),
+            ("SlimFaas/PathsStartWithVisibility", &*large, true),
+        ] {
+            let mut pod = loki();
+            pod["metadata"]["annotations"][key] = json!(value);
+            let outline = WatchedPod::of(&outlined(&pod), "node").unwrap();
 
-        assert!(access.is_guarded && access.is_gateways_only);
+            let access = access_after([pod_event(), PlanEvent::Pod(outline)]);
+
+            assert_eq!(access.is_guarded, is_guarded, "{key}");
+        }
     }
 }

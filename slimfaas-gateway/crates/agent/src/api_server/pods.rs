@@ -340,7 +340,7 @@ impl WatchedPod {
         let facts = PodFacts::of(object).filter(|facts| facts.stage != Stage::Ended)?;
         let pod_spec = object.spec.as_ref()?;
         let pod = NodePod::without_local_details(object, pod_spec, &facts)?;
-        if bounds::is_outline(&object.metadata) && *pod.node == *agent_node {
+        if bounds::omits_settings(&object.metadata) && *pod.node == *agent_node {
             return Some(Self::Other(Box::new(pod.without_rules(true))));
         }
 

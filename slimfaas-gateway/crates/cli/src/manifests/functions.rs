@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use slimfaas_config::annotations::caller_name;
 use slimfaas_config::url_template::UrlTemplates;
 use slimfaas_config::{Config, annotations};
+use slimfaas_kube_objects::bounds::is_outline;
 use slimfaas_kube_objects::network_policy::PolicyFacts;
 use slimfaas_kube_objects::object::PodOwner;
 use slimfaas_kube_objects::pod_spec::data;
@@ -26,9 +27,23 @@ use slimfaas_scaler::scraper::query_problems;
 
 use super::finding::{Finding, Severity};
 use super::inventory::Inventory;
-use super::manifest::{creates_pods, is_function, kind, name, namespace, template, text, typed};
+use super::manifest::{
+    creates_pods, is_function, is_scalable, kind, name, namespace, template, text, title, typed,
+};
 use super::network_policies::{self, policy_gateway};
 use super::relays;
+
+/// The namespaced kinds that `check` reads and the gateways watch, besides workloads.
+const OTHER_WATCHED_KINDS: [&str; 8] = [
+    "CronJob",
+    "HorizontalPodAutoscaler",
+    "Ingress",
+    "NetworkPolicy",
+    "PersistentVolumeClaim",
+    "Pod",
+    "PodDisruptionBudget",
+    "Service",
+];
 
 /// Adds the problems of all proxied Services and functions to `findings`. Returns the functions
 /// and members that a gateway would register.
@@ -128,6 +143,9 @@ impl<'a> SimulatedGateway<'a> {
             if is_keda && !inventory.is_cluster() {
                 index.add(&keda_autoscaler(object));
             }
+        }
+        if let Some(object) = inventory.in_namespace(namespace).find(|object| is_oversized(object)) {
+            index.set_oversized(namespace, &title(object));
         }
         for object in inventory.of_kind("NetworkPolicy") {
             if let Some(policy) = typed(object).and_then(PolicyFacts::of) {
@@ -443,6 +461,13 @@ fn url_templates(config: Option<&Config>) -> UrlTemplates {
         Some(Ok(templates)) => templates,
         _ => UrlTemplates::parse("http://{pod_ip}:{pod_port}", None).expect("a valid template"),
     }
+}
+
+/// Returns whether an object of a cluster was too large to read, and is of a kind that the gateways
+/// watch in its namespace.
+fn is_oversized(object: &Value) -> bool {
+    let is_watched = is_scalable(object) || OTHER_WATCHED_KINDS.contains(&kind(object));
+    is_watched && typed(&object["metadata"]).as_ref().is_some_and(is_outline)
 }
 
 fn add_to_index(index: &mut OfflineIndex, object: &Value) {

@@ -308,7 +308,7 @@ fn describe_obstacle(member: &Function, reason: &Reason) -> String {
 
 /// Returns whether a conflict keeps its member up even during `Off`.
 fn is_harm(conflict: &Conflict) -> bool {
-    conflict.annotation() == annotations::SAFE_TO_STOP || matches!(conflict, Conflict::Operated(_))
+    conflict.annotation() == annotations::SAFE_TO_STOP || matches!(conflict, Conflict::Operated(_) | Conflict::OversizedObject(_))
 }
 
 fn replicas_after_wake(member: &Function) -> u32 {

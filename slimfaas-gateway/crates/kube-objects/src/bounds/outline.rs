@@ -1,11 +1,12 @@
 //! Extracts the outline from the JSON of an object of any size, in constant memory. Pure.
 
 use serde_json::{Map, Value, json};
+use slimfaas_config::annotations::is_ours;
 
 use super::lexer::Lexer;
-use super::{OUTLINE_MARK, parse_json};
+use super::{OMITS_SETTINGS, OUTLINE_MARK, parse_json};
 
-/// The fields of an outline within one top-level field of its object.
+/// Fields of an outline that have the same limit, within one top-level field of its object.
 struct OutlineSection {
     name: &'static str,
     fields: &'static [&'static str],
@@ -13,7 +14,8 @@ struct OutlineSection {
     field_bytes_max: usize,
 }
 
-/// The fields that identify an object, attribute a pod's connections, and end a sleep.
+/// The fields that identify an object, attribute a pod's connections, end a sleep, and tell which
+/// pods or Services the object concerns.
 const SECTIONS: &[OutlineSection] = &[
     OutlineSection {
         name: "metadata",
@@ -39,8 +41,14 @@ const SECTIONS: &[OutlineSection] = &[
             "nodeName",
             "hostNetwork",
             "serviceAccountName",
+            "policyTypes",
         ],
         field_bytes_max: 512,
+    },
+    OutlineSection {
+        name: "spec",
+        fields: &["podSelector", "conversion"],
+        field_bytes_max: 16 << 10,
     },
     OutlineSection {
         name: "status",
@@ -52,6 +60,51 @@ const SECTIONS: &[OutlineSection] = &[
 /// Maximum length of the JSON of a section's name, with its indentation.
 const NAME_BYTES_MAX: usize = 64;
 
+/// Maximum length of the JSON of all `SlimFaas/…` annotations that an outline keeps.
+const SETTINGS_BYTES_MAX: usize = 16 << 10;
+
+/// Finds the `SlimFaas/…` annotations one by one, so that no large neighbour can hide them.
+#[derive(Default)]
+struct SettingFinder {
+    /// The start of the key and the value that are being read.
+    entry: Vec<u8>,
+    kept: Map<String, Value>,
+    kept_bytes: usize,
+    has_omitted: bool,
+}
+
+impl SettingFinder {
+    fn extend_entry(&mut self, run: &[u8]) {
+        let room = SETTINGS_BYTES_MAX.saturating_sub(self.entry.len());
+        self.entry.extend_from_slice(&run[..run.len().min(room)]);
+    }
+
+    /// Ends an entry of a map within this `field` of the outline.
+    fn end_entry(&mut self, field: Option<&str>) {
+        let mut parts = self.entry.split(|byte| *byte == b'"');
+        let key = parts.nth(1).and_then(|key| str::from_utf8(key).ok());
+        if !key.is_some_and(is_ours) {
+            return;
+        }
+
+        let fits = self.kept_bytes + self.entry.len() < SETTINGS_BYTES_MAX;
+        if fits
+            && field == Some("annotations")
+            && let Some(Value::Object(mut setting)) = self.parse_entry()
+        {
+            self.kept_bytes += self.entry.len();
+            self.kept.append(&mut setting);
+        } else {
+            self.has_omitted = true;
+        }
+    }
+
+    fn parse_entry(&self) -> Option<Value> {
+        let (_mark, entry) = self.entry.split_last()?;
+        parse_json(&format!("{{{}}}", str::from_utf8(entry).ok()?))
+    }
+}
+
 #[derive(Default)]
 pub(super) struct OutlineBuilder {
     lexer: Lexer,
@@ -59,6 +112,7 @@ pub(super) struct OutlineBuilder {
     field: Option<&'static str>,
     /// The start of the key or the value that is being read.
     text: Vec<u8>,
+    settings: SettingFinder,
     outline: Value,
 }
 
@@ -67,7 +121,16 @@ impl OutlineBuilder {
     pub(super) fn scan(&mut self, mut input: &[u8]) {
         while !input.is_empty() {
             let depth = self.lexer.depth;
+            let is_in_value = self.lexer.last_mark == b':';
             let (run, mark) = self.lexer.take_run(&mut input);
+
+            self.settings.extend_entry(run);
+            if mark.is_some_and(|mark| mark != b':') {
+                if is_in_value {
+                    self.settings.end_entry(self.field);
+                }
+                self.settings.entry.clear();
+            }
 
             let room = self.text_bytes_max().saturating_sub(self.text.len());
             self.text.extend_from_slice(&run[..run.len().min(room)]);
@@ -76,10 +139,7 @@ impl OutlineBuilder {
                 (1, Some(b':')) => {
                     self.section = SECTIONS.iter().find(|section| self.is_key(section.name));
                 }
-                (2, Some(b':')) => {
-                    let mut fields = self.section.iter().flat_map(|section| section.fields);
-                    self.field = fields.find(|field| self.is_key(field)).copied();
-                }
+                (2, Some(b':')) => self.begin_field(),
                 (2, Some(b',' | b'}')) => self.end_field(),
                 (0 | 1, Some(_)) => {}
                 _ => continue,
@@ -107,6 +167,18 @@ impl OutlineBuilder {
         quoted.and_then(|key| key.strip_prefix('"')?.strip_suffix('"')) == Some(name)
     }
 
+    fn begin_field(&mut self) {
+        let name = self.section.map(|section| section.name);
+        for section in SECTIONS.iter().filter(|section| Some(section.name) == name) {
+            if let Some(field) = section.fields.iter().find(|field| self.is_key(field)) {
+                self.section = Some(section);
+                self.field = Some(field);
+                return;
+            }
+        }
+        self.field = None;
+    }
+
     fn end_field(&mut self) {
         if let Some(field) = self.field.take()
             && let Some(section) = self.section
@@ -122,7 +194,15 @@ impl OutlineBuilder {
         if !annotations.is_object() {
             *annotations = Map::new().into();
         }
-        annotations[OUTLINE_MARK] = json!("");
+
+        for (key, value) in self.settings.kept {
+            annotations[key] = value;
+        }
+        annotations[OUTLINE_MARK] = if self.settings.has_omitted {
+            json!(OMITS_SETTINGS)
+        } else {
+            json!("")
+        };
         self.outline.to_string()
     }
 }

@@ -60,10 +60,14 @@ fn pod_caller(index: &Index, facts: &PodFacts, gateway: ThisGateway<'_>) -> Call
 }
 
 /// Returns whether a pod or a Service of a restricted function or of a member has this address.
-/// In a namespace that is not evaluable, any pod or Service may belong to one.
+/// In a namespace that is not evaluable or has an unread object, any pod or Service may belong to one.
 pub(super) fn leads_to_private_function(index: &Index, ip: IpAddr) -> bool {
     let workloads = &index.workloads;
-    let is_unknown = |namespace: &str| index.namespaces.listing().excess(namespace).is_some();
+    let is_unknown = |namespace: &str| {
+        let namespaces = &index.namespaces;
+        namespaces.listing().excess(namespace).is_some()
+            || namespaces.oversized.contains_key(namespace)
+    };
 
     let has_private_pod = index.pods.all_at(ip).any(|pod| {
         is_unknown(&pod.namespace) || workloads.function_of(pod).is_some_and(is_private)

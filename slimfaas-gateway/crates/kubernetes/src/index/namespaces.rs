@@ -46,6 +46,8 @@ pub(crate) struct NamespaceIndex {
     /// `None` for a Namespace that has never been readable.
     annotations: BTreeMap<Arc<str>, Option<NamespaceAnnotations>>,
     pub(crate) uids: BTreeMap<Arc<str>, Uid>,
+    /// The name of one object that is too large to read, for each namespace that has any.
+    pub(crate) oversized: BTreeMap<Arc<str>, Arc<str>>,
 }
 
 impl NamespaceIndex {
@@ -54,6 +56,7 @@ impl NamespaceIndex {
             served: ServedNamespaces::ALL,
             annotations: BTreeMap::new(),
             uids: BTreeMap::new(),
+            oversized: BTreeMap::new(),
         }
     }
 

@@ -55,6 +55,7 @@ pub(super) fn plan_assuming(
             workload,
             parsed,
         ),
+        oversized_object: index.namespaces.oversized.get(&id.namespace).map(|name| &**name),
         gateway_mesh: index.meshes.of_gateways(),
         replica_mesh: index.meshes.of_workload(workload),
         agents: index.gateways.environment.agents,

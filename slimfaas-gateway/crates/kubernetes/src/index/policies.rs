@@ -22,7 +22,7 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::plan::PolicyConflict;
 use slimfaas_model::share::Tally;
 use slimfaas_registry::listing::Listing;
-use slimfaas_registry::{PolicyQuery, PolicyVerdict};
+use slimfaas_registry::{PolicyOutcome, PolicyQuery, PolicyVerdict};
 
 use super::gateways::ThisGateway;
 use super::namespaces::NamespaceIndex;
@@ -479,6 +479,15 @@ impl NetworkPolicies {
             };
             self.connect(caller, target, ports) == Yes
         };
+        let outcome = |is_allowed: bool| {
+            if is_allowed {
+                PolicyOutcome::Allowed
+            } else if self.has_unread_ingress(target) {
+                PolicyOutcome::Unreadable
+            } else {
+                PolicyOutcome::Denied
+            }
+        };
 
         // A proxy in a gateway's pod connects for others, so neither the pod's labels nor its
         // address apply. Without one, the client is the gateway itself, with a result callback.
@@ -487,14 +496,14 @@ impl NetworkPolicies {
             || calling_pod.is_some_and(|pod| gateway.runs_in(pod) && may_have_proxy(pod));
         if is_relayed {
             return PolicyVerdict {
-                is_allowed: self.connect(PolicyParty::default(), target, ports) == Yes,
+                outcome: outcome(self.connect(PolicyParty::default(), target, ports) == Yes),
                 is_provisional: false,
             };
         }
 
         if let Some(pod) = calling_pod {
             return PolicyVerdict {
-                is_allowed: allows(pod_party(pod)),
+                outcome: outcome(allows(pod_party(pod))),
                 is_provisional: false,
             };
         }
@@ -512,9 +521,16 @@ impl NetworkPolicies {
         let is_provisional = query.identity.is_none()
             && self.may_differ_for(new_pods, target, |pod| allows(pod) != is_allowed);
         PolicyVerdict {
-            is_allowed,
+            outcome: outcome(is_allowed),
             is_provisional,
         }
+    }
+
+    /// Returns whether a rule that the gateway could not read may admit callers to `target`.
+    fn has_unread_ingress(&self, target: PolicyParty<'_>) -> bool {
+        let mut policies = self.of(target.namespace);
+        target.namespace.is_some_and(|name| self.is_unreadable(name))
+            || policies.any(|policy| policy.has_unread_rules(Ingress, target))
     }
 
     /// Returns whether the verdict on a connection to `target` `differs` for one of the `new_pods`.

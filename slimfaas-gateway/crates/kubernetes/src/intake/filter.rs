@@ -18,7 +18,7 @@ use slimfaas_kube_objects::watches::WatchNotice;
 use slimfaas_kube_objects::watches::backoff::is_unknown_kind;
 use slimfaas_platform::clock;
 
-use super::ledger::{FactCharge, FactSource, WatchId, WatchRequest};
+use super::ledger::{FactCharge, FactSource, OversizedObject, WatchId, WatchRequest};
 use super::{Charged, FactIntake, FactPurpose, TenantChange};
 use crate::turns::{TIME_SLICE, with_cpu_time};
 
@@ -34,36 +34,42 @@ type OpenWatcher<C> = Box<dyn Fn(Option<&str>) -> ObjectEvents<C> + Send>;
 pub(super) struct WatchedObject<C> {
     namespace: Arc<str>,
     uid: Uid,
-    /// The object's name, if it is beyond the decoder's bounds.
-    oversized: Option<String>,
+    oversized: Option<OversizedObject>,
     /// `None` if the object is irrelevant or deleted.
     facts: Option<C>,
 }
 
 impl<C> WatchedObject<C> {
-    fn of<K: Resource>(object: K, read: impl Fn(K) -> Option<C>) -> Self {
+    fn of<K: Resource>(resource: &str, object: K, read: impl Fn(K) -> Option<C>) -> Self {
         let metadata = object.meta();
+        let oversized = bounds::is_outline(metadata).then(|| OversizedObject {
+            name: format!("{resource}/{}", object.name_any()).into(),
+            has_settings: bounds::has_settings(metadata),
+        });
+
         Self {
             namespace: metadata.namespace.as_deref().unwrap_or_default().into(),
             uid: metadata.uid.as_deref().unwrap_or_default().into(),
-            oversized: bounds::is_outline(metadata).then(|| object.name_any()),
+            oversized,
             facts: read(object),
         }
     }
 }
 
+/// Reads the object of an event. `resource` is the plural name of its kind.
 pub(super) fn read_event<K: Resource, C>(
+    resource: &str,
     event: Event<K>,
     read: impl Fn(K) -> Option<C>,
 ) -> Event<WatchedObject<C>> {
     match event {
         Event::Init => Event::Init,
-        Event::InitApply(object) => Event::InitApply(WatchedObject::of(object, read)),
+        Event::InitApply(object) => Event::InitApply(WatchedObject::of(resource, object, read)),
         Event::InitDone => Event::InitDone,
-        Event::Apply(object) => Event::Apply(WatchedObject::of(object, read)),
+        Event::Apply(object) => Event::Apply(WatchedObject::of(resource, object, read)),
         Event::Delete(object) => Event::Delete(WatchedObject {
             oversized: None,
-            ..WatchedObject::of(object, |_| None)
+            ..WatchedObject::of(resource, object, |_| None)
         }),
     }
 }
@@ -222,6 +228,7 @@ impl<C: Charged> WatchFilter<C> {
             Ok(Event::InitDone) => {
                 // Objects that are missing from a relist were deleted while the watch was down.
                 for (uid, namespace) in std::mem::take(&mut self.unseen) {
+                    self.intake.ledger().remove_oversized(&namespace, &uid);
                     self.remove(&namespace, &uid);
                 }
                 self.notify(None, WatchNotice::Listed);
@@ -231,6 +238,8 @@ impl<C: Charged> WatchFilter<C> {
     }
 
     fn begin_relist(&mut self) {
+        self.unseen
+            .extend(self.intake.ledger().oversized_of(self.id));
         for (namespace, objects) in &self.kept {
             for uid in objects.keys() {
                 self.unseen.insert(Uid::clone(uid), Arc::clone(namespace));
@@ -268,11 +277,12 @@ impl<C: Charged> WatchFilter<C> {
     fn put(&mut self, object: WatchedObject<C>) {
         let WatchedObject { namespace, uid, .. } = object;
         self.unseen.remove(&uid);
-        if let Some(name) = object.oversized
-            && C::MUST_BE_READABLE
-            && self.intake.ledger().note_unreadable(self.id, &namespace)
-        {
-            tracing::warn!(%namespace, name, %uid, "found an object that is too large to read");
+        match object.oversized {
+            Some(oversized) if C::MUST_BE_READABLE => {
+                let mut ledger = self.intake.ledger();
+                ledger.put_oversized(self.id, &namespace, &uid, oversized);
+            }
+            _ => self.intake.ledger().remove_oversized(&namespace, &uid),
         }
 
         let Some(mut change) = object.facts else {

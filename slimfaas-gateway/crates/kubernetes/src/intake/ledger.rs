@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::channel::mpsc;
+use slimfaas_kube_objects::object::Uid;
 use slimfaas_model::hash::stable_hash;
 use slimfaas_model::share::{Headroom, Share, Tally};
 use slimfaas_orchestrator::pacer::NamespacePacer;
@@ -52,6 +53,14 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
 
 /// Delay of an attempt without any change in the namespace. Others may have freed memory.
 const UNCHANGED_DELAY: Duration = Duration::from_mins(5);
+
+/// The charge for remembering an [`OversizedObject`].
+const OVERSIZED_CHARGE: FactCharge = FactCharge {
+    source: FactSource::Share,
+    purpose: FactPurpose::Evaluation,
+    bytes: 512,
+    is_recorded: false,
+};
 
 /// The hash of a record's key. A collision merely keeps another object of the same namespace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -145,8 +154,21 @@ pub(crate) struct NamespaceLedger {
     changed: Arc<Notify>,
 }
 
+/// An object beyond the decoder's bounds.
+pub(super) struct OversizedObject {
+    /// The resource and the name, such as `deployments/web`.
+    pub(super) name: Arc<str>,
+    /// The object has `SlimFaas/…` annotations, so it may be a function or a job.
+    pub(super) has_settings: bool,
+}
+
+struct OversizedEntry {
+    object: OversizedObject,
+    found_by: WatchId,
+}
+
 /// The standing of a namespace with its budgets, which also apply before it opts in.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Default)]
 enum BudgetState {
     #[default]
     Open,
@@ -173,6 +195,8 @@ struct NamespaceAccount {
     lists: BTreeMap<WatchId, Instant>,
     /// The watches that retry a failed list, for which the namespace does not wait.
     failed_lists: BTreeSet<WatchId>,
+    /// The objects that are too large to read.
+    oversized: BTreeMap<Uid, OversizedEntry>,
     state: BudgetState,
     /// An object has changed since the last attempt began.
     has_changed: bool,
@@ -282,6 +306,10 @@ impl NamespaceLedger {
     /// Records that a namespace has left.
     pub(crate) fn deselect(&mut self, namespace: &Arc<str>) {
         self.account(namespace).is_selected = false;
+        for entry in std::mem::take(&mut self.account(namespace).oversized).into_values() {
+            self.release(namespace, OVERSIZED_CHARGE);
+            self.skipping.insert(entry.found_by);
+        }
         self.request_eviction(namespace);
     }
 
@@ -350,8 +378,8 @@ impl NamespaceLedger {
                 continue;
             }
 
-            if let BudgetState::Closed(excess) = account.state {
-                account.state = BudgetState::Reopened(excess);
+            if let BudgetState::Closed(excess) = &account.state {
+                account.state = BudgetState::Reopened(excess.clone());
             }
             account.has_changed = false;
             for watch in std::mem::take(&mut account.gaps) {
@@ -371,10 +399,10 @@ impl NamespaceLedger {
         let mut unlisted = BTreeMap::new();
         for (namespace, account) in &self.accounts {
             if account.is_selected && !account.is_complete() {
-                let state = match account.state {
+                let state = match &account.state {
                     BudgetState::Open => ListState::Partial,
                     BudgetState::Closed(excess) | BudgetState::Reopened(excess) => {
-                        ListState::NotEvaluable(excess)
+                        ListState::NotEvaluable(excess.clone())
                     }
                 };
                 unlisted.insert(Arc::clone(namespace), state);
@@ -392,6 +420,34 @@ impl NamespaceLedger {
             .filter(|(_, account)| account.is_selected && !account.failed_lists.is_empty())
             .map(|(namespace, _)| (Arc::clone(namespace), ListState::Partial));
         Listing::AllExcept(partial.collect())
+    }
+
+    /// Returns a listing without the served namespaces in which a function or a job may be too large
+    /// to read, and so must not pass for deleted.
+    pub(crate) fn readable_listing(&self) -> Listing {
+        let mut unlisted = BTreeMap::new();
+        for (namespace, account) in &self.accounts {
+            let mut entries = account.oversized.values();
+            if let Some(entry) = entries.find(|entry| entry.object.has_settings)
+                && account.is_complete()
+            {
+                let excess = Excess::ObjectSize(Arc::clone(&entry.object.name));
+                unlisted.insert(Arc::clone(namespace), ListState::NotEvaluable(excess));
+            }
+        }
+        Listing::AllExcept(unlisted)
+    }
+
+    /// Returns the name of one object that is too large to read, for each selected namespace that
+    /// has any.
+    pub(crate) fn oversized_objects(&self) -> BTreeMap<Arc<str>, Arc<str>> {
+        let mut names = BTreeMap::new();
+        for (namespace, account) in &self.accounts {
+            if let Some(entry) = account.oversized.values().next() {
+                names.insert(Arc::clone(namespace), Arc::clone(&entry.object.name));
+            }
+        }
+        names
     }
 
     /// Returns the bytes for which each selected namespace is charged.
@@ -500,18 +556,62 @@ impl NamespaceLedger {
         self.bytes -= bytes;
     }
 
-    /// Records that a watch has found an object beyond the decoder's bounds. Returns whether that is
-    /// news, which it is once for each attempt.
-    pub(super) fn note_unreadable(&mut self, watch: WatchId, namespace: &Arc<str>) -> bool {
-        if *namespace == self.own_namespace {
-            return true;
-        }
+    /// Remembers an object beyond the decoder's bounds, if its namespace is selected.
+    pub(super) fn put_oversized(
+        &mut self,
+        watch: WatchId,
+        namespace: &Arc<str>,
+        uid: &Uid,
+        object: OversizedObject,
+    ) {
         if !self.accept_or_skip(watch, namespace, FactPurpose::Evaluation) {
-            return false;
+            return;
         }
 
-        self.close(namespace, Excess::ObjectSize);
-        self.account(namespace).gaps.insert(watch)
+        let is_new = !self.account(namespace).oversized.contains_key(uid);
+        if is_new
+            && self
+                .charge(watch, namespace, OVERSIZED_CHARGE, None)
+                .is_none()
+        {
+            return;
+        }
+
+        let oversized = &mut self.account(namespace).oversized;
+        if oversized.is_empty() {
+            let name = &*object.name;
+            tracing::warn!(%namespace, name, "found an object that is too large to read");
+        }
+        let entry = OversizedEntry {
+            object,
+            found_by: watch,
+        };
+        oversized.insert(Uid::clone(uid), entry);
+        self.changed.notify_one();
+    }
+
+    /// Records that an object is within the decoder's bounds, or deleted.
+    pub(super) fn remove_oversized(&mut self, namespace: &Arc<str>, uid: &Uid) {
+        let Some(account) = self.accounts.get_mut(namespace) else {
+            return;
+        };
+        if account.oversized.remove(uid).is_some() {
+            self.release(namespace, OVERSIZED_CHARGE);
+            self.changed.notify_one();
+        }
+    }
+
+    /// Returns the UID and the namespace of each oversized object that a watch has found.
+    pub(super) fn oversized_of(&self, watch: WatchId) -> BTreeMap<Uid, Arc<str>> {
+        let mut found = BTreeMap::new();
+        for (namespace, account) in &self.accounts {
+            for (uid, entry) in &account.oversized {
+                if entry.found_by == watch {
+                    found.insert(Uid::clone(uid), Arc::clone(namespace));
+                }
+            }
+        }
+        found
     }
 
     /// Records that an object has changed, which may have brought its namespace within its budget.

@@ -8,6 +8,8 @@ use futures::channel::mpsc;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::ResourceExt;
 use kube::runtime::watcher::Event;
+use serde_json::json;
+use slimfaas_kube_objects::fixtures::outlined;
 use slimfaas_platform::clock;
 use slimfaas_registry::listing::{Excess, ListState};
 
@@ -95,7 +97,7 @@ impl TestWatch {
                 .lock()
                 .insert(namespace.unwrap_or_default().to_owned(), feed);
             events
-                .map(|event: watcher::Result<_>| event.map(|event| filter::read_event(event, read)))
+                .map(|event: watcher::Result<_>| event.map(|event| filter::read_event("configmaps", event, read)))
                 .boxed()
         };
         let filter = WatchFilter::new(
@@ -497,4 +499,61 @@ async fn a_namespace_joins_without_an_optional_list_which_is_retried() {
     assert!(watch.answer_list("other"));
     assert_eq!(watch.names(), ["web"]);
     assert!(watch.intake.ledger().optional_listing().covers("other"));
+}
+
+fn oversized(namespace: &str, annotation: &str) -> ConfigMap {
+    outlined(&json!({"metadata": {
+        "namespace": namespace, "name": "large", "uid": "large", "annotations": {annotation: ""},
+    }}))
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_oversized_object_is_named_until_it_shrinks_or_is_gone_and_closes_nothing() {
+    let ends: [fn(&mut TestWatch); 4] = [
+        |watch| watch.put("shop", "large", 1),
+        |watch| watch.send(Event::Delete(oversized("shop", "note"))),
+        |watch| watch.intake.ledger().deselect(&"shop".into()),
+        |watch| {
+            watch.send(Event::Init);
+            watch.send(Event::InitDone);
+        },
+    ];
+
+    for end in ends {
+        let mut watch = TestWatch::serving(&[]);
+        watch.send(Event::Apply(oversized("shop", "note")));
+
+        let expected = BTreeMap::from([("shop".into(), "configmaps/large".into())]);
+        assert_eq!(watch.intake.ledger().oversized_objects(), expected);
+        assert_eq!(watch.state("shop"), None);
+        assert!(watch.intake.ledger().readable_listing().covers("shop"));
+
+        end(&mut watch);
+        assert!(watch.intake.ledger().oversized_objects().is_empty());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_oversized_function_does_not_pass_for_deleted() {
+    let mut watch = TestWatch::serving(&[]);
+
+    watch.send(Event::Apply(oversized("shop", "SlimFaas/Function")));
+
+    let excess = watch.intake.ledger().readable_listing().excess("shop");
+    assert_eq!(excess, Some(Excess::ObjectSize("configmaps/large".into())));
+    assert_eq!(watch.state("shop"), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_oversized_object_is_found_when_its_namespace_opts_in() {
+    let mut watch = TestWatch::serving(&[]);
+    let object = oversized("other", "note");
+    watch.stored.insert("large".to_owned(), object.clone());
+    watch.send(Event::Apply(object));
+    assert!(watch.intake.ledger().oversized_objects().is_empty());
+
+    watch.intake.ledger().select(&"other".into());
+    assert!(watch.answer_list("other"));
+
+    assert_eq!(watch.intake.ledger().oversized_objects().len(), 1);
 }

@@ -70,7 +70,13 @@ impl KubeOrchestrator {
     /// The ledger may be ahead of the index, and a job that it has dropped must not pass for deleted.
     fn update_served_jobs(&self) {
         let mut served = self.index().namespaces.served().clone();
-        served.listing = served.listing.intersection(&self.intake.ledger().listing());
+        let ledger = self.intake.ledger();
+        served.listing = served
+            .listing
+            .intersection(&ledger.listing())
+            .intersection(&ledger.readable_listing());
+        drop(ledger);
+
         self.jobs.set_served(served);
     }
 

@@ -16,7 +16,16 @@ impl KubeWorker {
         let mut ledger = self.kube.intake.ledger();
         self.next_retry = ledger.retry_due(clock::now());
         let admitted = ledger.listing();
-        let optional_listing = ledger.optional_listing();
+        let optional_listing = ledger
+            .optional_listing()
+            .intersection(&ledger.readable_listing());
+        let oversized = ledger.oversized_objects();
+        drop(ledger);
+
+        if oversized != self.kube.index().namespaces.oversized {
+            let affected = self.kube.index_mut().set_oversized(oversized);
+            self.unpublished.functions.extend(affected);
+        }
 
         if admitted != self.admitted || optional_listing != self.optional_listing {
             self.optional_listing = optional_listing;
@@ -151,7 +160,7 @@ impl KubeWorker {
 fn log_changes(former: &Listing, current: &Listing) {
     for namespace in current.unlisted() {
         if let Some(excess) = current.excess(namespace)
-            && former.excess(namespace) != Some(excess)
+            && former.excess(namespace).as_ref() != Some(&excess)
         {
             tracing::warn!(
                 %namespace,

@@ -144,6 +144,12 @@ pub enum Conflict {
     /// An operator would undo the scaling, or take it for a failure.
     #[error("it stays up, because the operator of the {0} owns it; see docs/guides/operators.md")]
     Operated(String),
+    /// The unread object could be a Service or a policy that the gateways would have to stand in for.
+    #[error(
+        "it stays up, because {0} is too large for the gateway to read, and may be needed for a \
+         wake; shrink it, for example with envFrom; see docs/operations/sizing.md#size-of-one-object"
+    )]
+    OversizedObject(String),
     /// The proxy of a service mesh relays the connections of a gateway or of the function.
     #[error(
         "{} have {mesh}, so {effect}; remove them from the mesh with {}",
@@ -186,7 +192,7 @@ impl Conflict {
             | Self::ProbeCallsPod(_) => "SlimFaas/FreezeSeconds",
             Self::RequestsKept(_) => "SlimFaas/ReleaseRequests",
             Self::LosesData(..) | Self::MayBeCluster | Self::StopUndone => "SlimFaas/SafeToStop",
-            Self::Operated(_) => "SlimFaas/Group",
+            Self::Operated(_) | Self::OversizedObject(_) => "SlimFaas/Group",
             Self::Mesh { annotation, .. } => annotation,
         }
     }
@@ -467,6 +473,9 @@ pub enum Ineligible {
     /// A [`Conflict::NetworkPolicy`] has the details.
     #[error("its NetworkPolicies cannot be kept through the gateways; run `slimfaas check`")]
     NetworkPolicy,
+    /// A [`Conflict::OversizedObject`] has the details.
+    #[error("an object of its namespace is too large to read; `slimfaas why` names it")]
+    OversizedObject,
     /// The gateways do not listen for Services.
     #[error(
         "Services are not enabled; set the chart's value services.enabled, or add the component \

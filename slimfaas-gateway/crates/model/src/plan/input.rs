@@ -23,6 +23,8 @@ pub struct PlanInput<'a> {
     pub autoscaler: Option<&'a Autoscaler>,
     /// The ports of the pods whose NetworkPolicies rule out a detour through the gateways.
     pub policy_conflicts: &'a [(u16, PolicyConflict)],
+    /// An object of the function's namespace that is too large to read, such as `services/web`.
+    pub oversized_object: Option<&'a str>,
     /// The service mesh that some of the gateways' pods are in.
     pub gateway_mesh: Option<Mesh>,
     /// The service mesh that the function's pods are in, were in when they last ran, or will join.
@@ -43,6 +45,7 @@ impl<'a> PlanInput<'a> {
             is_group_unreachable: false,
             autoscaler: None,
             policy_conflicts: &[],
+            oversized_object: None,
             gateway_mesh: None,
             replica_mesh: None,
             agents: AgentSupport::Available,

@@ -135,6 +135,11 @@ fn harm_of_stopping(input: &PlanInput<'_>, workload: WorkloadTraits<'_>) -> Opti
     {
         return Some(Conflict::Operated(controller.clone()));
     }
+    if let Some(object) = input.oversized_object
+        && spec.wakes_on_service
+    {
+        return Some(Conflict::OversizedObject(object.to_owned()));
+    }
 
     if spec.is_safe_to_stop {
         None

@@ -235,6 +235,15 @@ pub(super) fn resolve(
         conflicts.push(Conflict::NetworkPolicy(conflict.clone()));
     }
 
+    // The unread object may be one of the pods, for which the gateways would hold calls in vain.
+    if input.oversized_object.is_some() {
+        for route in &mut traffic.routes {
+            if route.path != RoutePath::Proxied {
+                route.eligibility = Err(Ineligible::OversizedObject);
+            }
+        }
+    }
+
     if input.spec.wakes_on_service && traffic.routes.is_empty() {
         conflicts.extend(conflict_without_service(input));
     } else if let Some(conflict) = service_conflict {

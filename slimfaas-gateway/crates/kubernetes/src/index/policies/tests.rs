@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 use slimfaas_ebpf::contract::IdentityEntry;
 use slimfaas_kube_objects::decode::Decode;
-use slimfaas_kube_objects::fixtures::decoded;
+use slimfaas_kube_objects::fixtures::{decoded, outlined};
 use slimfaas_kube_objects::services::ServiceFacts;
 use slimfaas_model::plan::Conflict;
 use slimfaas_registry::listing::{Excess, ListState};
@@ -103,7 +103,7 @@ fn conflict(index: &mut Index) -> Option<PolicyConflict> {
 fn check_callers(app: &str, rules: &str, expected: &[&str]) {
     let index = with_policy(app, rules);
     let mut callers = vec![WEB, OTHER, EXTERNAL];
-    callers.retain(|address| verdict(&index, address, None).is_allowed);
+    callers.retain(|address| verdict(&index, address, None).is_allowed());
     assert_eq!(callers, expected);
 }
 
@@ -242,7 +242,7 @@ fn a_denial_is_provisional_while_an_admitted_pod_has_no_address() {
     let mut index = with_policy("db", "ingress: [{from: [{WEB}]}]");
     index.put_pod(pod("web", None));
     let early = verdict(&index, WEB, None);
-    assert!(early.is_provisional && !early.is_allowed);
+    assert!(early.is_provisional && !early.is_allowed());
 
     index.put_pod(pod("web", Some(WEB)));
     assert_eq!(verdict(&index, WEB, None), PolicyVerdict::ALLOW);
@@ -250,10 +250,10 @@ fn a_denial_is_provisional_while_an_admitted_pod_has_no_address() {
 }
 
 #[test]
-fn unlisted_and_oversized_policies_fail_closed() {
+fn unlisted_policies_fail_closed() {
     let mut index = with_policy("db", "ingress: [{}]");
     index.policies.note_unlisted("shop");
-    assert_eq!(verdict(&index, WEB, None), PolicyVerdict::DENY);
+    assert_eq!(verdict(&index, WEB, None).outcome, PolicyOutcome::Unreadable);
     assert_eq!(
         conflict(&mut index),
         Some(PolicyConflict::Unreadable("shop".to_owned()))
@@ -263,10 +263,34 @@ fn unlisted_and_oversized_policies_fail_closed() {
     index.policies.note_listed("shop");
     assert_eq!(index.take_policy_changes().len(), 2);
     assert_eq!(conflict(&mut index), None);
+}
 
-    let oversized = format!("ingress: [{{from: [{}]}}]", ["{WEB}"; 500].join(", "));
-    check_callers("db", &oversized, &[]);
-    check_conflict("db", &oversized, Some("cannot evaluate"));
+#[test]
+fn a_large_policy_is_evaluated() {
+    let large = format!("ingress: [{{from: [{}]}}]", ["{WEB}"; 600].join(", "));
+    check_callers("db", &large, &[WEB]);
+    check_callers("none", &large, &[WEB, OTHER, EXTERNAL]);
+    check_conflict("none", &large, None);
+}
+
+#[test]
+fn a_policy_that_is_too_large_to_read_affects_only_the_pods_that_it_selects() {
+    for (app, direction, expected) in [
+        ("db", "Ingress", PolicyOutcome::Unreadable),
+        ("db", "Egress", PolicyOutcome::Allowed),
+        ("none", "Ingress", PolicyOutcome::Allowed),
+        ("web", "Egress", PolicyOutcome::Denied),
+    ] {
+        let mut index = with_policy("none", "ingress: []");
+        let policy = outlined(&json!({
+            "metadata": {"namespace": "shop", "name": "large", "uid": "large"},
+            "spec": {"podSelector": {"matchLabels": {"app": app}}, "policyTypes": [direction]},
+        }));
+        index.policies.put(PolicyFacts::of(policy).unwrap());
+
+        let outcome = verdict(&index, WEB, None).outcome;
+        assert_eq!(outcome, expected, "{app} {direction}");
+    }
 }
 
 #[test]
@@ -291,7 +315,7 @@ fn a_relay_in_a_gateways_pod_passes_only_rules_for_everyone() {
         index.put_pod(gateway);
 
         for address in [OWN, ISTIO] {
-            let is_allowed = verdict(&index, address, None).is_allowed;
+            let is_allowed = verdict(&index, address, None).is_allowed();
             assert_eq!(is_allowed, expected, "{address} {rules}");
         }
     }
@@ -317,7 +341,7 @@ fn a_gateway_without_a_proxy_passes_the_rules_that_list_it() {
         let mut index = with_policy("db", "ingress: [{from: [{GATEWAY}]}]");
         index.put_pod(PodFacts::of(&decoded(&object)).unwrap());
 
-        assert_eq!(verdict(&index, OWN, None).is_allowed, expected);
+        assert_eq!(verdict(&index, OWN, None).is_allowed(), expected);
     }
 }
 
@@ -340,7 +364,7 @@ fn policies_are_limited_by_their_work_and_not_by_their_number() {
     assert_eq!(conflict(&mut index), None);
 
     add_unused_policies(&mut index, 50, 500);
-    assert_eq!(verdict(&index, WEB, None), PolicyVerdict::DENY);
+    assert_eq!(verdict(&index, WEB, None).outcome, PolicyOutcome::Unreadable);
     assert_eq!(
         conflict(&mut index),
         Some(PolicyConflict::Unreadable("shop".to_owned()))

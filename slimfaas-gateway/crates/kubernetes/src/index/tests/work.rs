@@ -1,6 +1,7 @@
 //! The budget of work of the namespace `demo`.
 
 use slimfaas_kube_objects::network_policy::PolicyFacts;
+use slimfaas_model::plan::ScaleToZero;
 
 use super::*;
 
@@ -123,5 +124,28 @@ fn a_namespace_that_is_not_evaluable_is_restored_and_closed_to_callbacks() {
     assert!(index.knows(DEMO) && index.report(&id("f0")).is_none());
     for address in ["10.0.0.1", "10.96.0.1"] {
         assert!(index.leads_to_private_function(address.parse().unwrap()));
+    }
+}
+
+#[test]
+fn an_oversized_object_keeps_members_up_behind_their_own_services_and_closes_callbacks() {
+    for (annotations, is_member) in [
+        (json!({"SlimFaas/Group": "shop"}), true),
+        (json!({"SlimFaas/Function": "true"}), false),
+    ] {
+        let mut index = with_functions(1, |_| annotations.clone());
+        add_service(&mut index, "f0", "f0", 1);
+        index.set_served([DEMO.into()].into(), Listing::COMPLETE);
+        while index.parse_next(DEMO) {}
+        let plan = |index: &Index| index.plan(&id("f0")).unwrap();
+        assert_eq!(plan(&index).traffic.is_switched(), is_member);
+
+        let affected = index.set_oversized([(DEMO.into(), "pods/large".into())].into());
+
+        let stays_up = plan(&index).sleep.scale_to_zero == ScaleToZero::Harmful;
+        assert_eq!(affected, [id("f0")]);
+        assert_eq!(stays_up, is_member);
+        assert!(!plan(&index).traffic.is_switched());
+        assert!(index.leads_to_private_function("10.96.0.1".parse().unwrap()));
     }
 }

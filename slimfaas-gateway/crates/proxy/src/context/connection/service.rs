@@ -14,7 +14,7 @@ use slimfaas_model::spec::UpstreamProtocol;
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_registry::pod::PodState;
 use slimfaas_registry::view::Function;
-use slimfaas_registry::{PolicyQuery, PolicyVerdict};
+use slimfaas_registry::{PolicyOutcome, PolicyQuery, PolicyVerdict};
 
 use super::Connection;
 use crate::authorize::role::CallerRole;
@@ -75,7 +75,7 @@ impl Connection {
 
             if needs_identity && clock::now() < deadline {
                 tokio::time::sleep(IDENTIFY_INTERVAL).await;
-            } else if verdict.is_allowed {
+            } else if verdict.is_allowed() {
                 return Some(function);
             } else {
                 self.record_denial_by("NetworkPolicy", &function);
@@ -108,7 +108,7 @@ impl Connection {
             self.identity.is_some() || self.gateway().callers.tenant_at(self.peer.ip()).is_some();
         let may_have_policies = is_pod || function.workload.has_network_policies;
 
-        let is_allowed = !may_have_policies || self.check_policies(function).is_allowed;
+        let is_allowed = !may_have_policies || self.check_policies(function).is_allowed();
         if is_allowed {
             let expiry = now + POLICY_RECHECK_INTERVAL;
             *self.allowed_route.borrow_mut() = Some((Arc::clone(&function.live), expiry));
@@ -116,16 +116,20 @@ impl Connection {
         is_allowed
     }
 
-    /// Waits briefly if a peer that the policies have rejected may be a new pod, and returns whether
-    /// they admit it then. The delay would reveal a private function, so that gets none.
-    pub(crate) async fn passes_policies_as_new_pod(&self, function: &Function) -> bool {
+    /// Waits briefly if a peer that the policies have rejected may be a new pod, and returns their
+    /// answer then. A delay or a reason would reveal a private function, so that gets neither.
+    pub(crate) async fn policy_outcome_as_new_pod(&self, function: &Function) -> PolicyOutcome {
         let is_public = function.spec.has_paths(Visibility::Public);
         let deadline = clock::now() + IDENTIFY_TIMEOUT;
         loop {
             let verdict = self.check_policies(function);
-            let may_change = is_public && verdict.is_provisional && clock::now() < deadline;
-            if verdict.is_allowed || !may_change {
-                return verdict.is_allowed;
+            if !verdict.is_allowed() && !is_public {
+                return PolicyOutcome::Denied;
+            }
+
+            let may_change = verdict.is_provisional && clock::now() < deadline;
+            if verdict.is_allowed() || !may_change {
+                return verdict.outcome;
             }
             tokio::time::sleep(IDENTIFY_INTERVAL).await;
         }

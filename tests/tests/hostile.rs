@@ -34,5 +34,6 @@ mod hostile {
     mod together;
     mod token;
     mod triggers;
+    mod webhooks;
     mod wishes;
 }

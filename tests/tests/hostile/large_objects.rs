@@ -371,7 +371,8 @@ fn the_largest_objects_take_little_memory_also_at_a_restart() -> Result<()> {
 }
 
 #[test]
-fn beyond_the_bounds_a_sleeping_workload_is_restored_and_only_a_private_pod_is_closed() -> Result<()> {
+fn beyond_the_bounds_a_sleeping_workload_is_restored_and_only_a_private_pod_is_closed() -> Result<()>
+{
     let Some(plane) = start_plane("beyond_the_bounds")? else {
         return Ok(());
     };
@@ -437,21 +438,26 @@ fn an_object_beyond_the_bounds_is_named_and_costs_its_neighbours_only_their_slee
     };
     plane.create(&small("Deployment", SERVED, "web"))?;
     let gateway = plane.install(&[])?.start_gateway(&[], None)?;
-    let await_status = |name: &str, status: u16, is_expected: &dyn Fn(&str) -> bool| {
-        wait_until(&format!("the status of {name}"), TIMEOUT, || {
-            let answer = gateway.administer(&format!("/status-function/{name}.{SERVED}"))?;
-            Ok(answer.status == status && is_expected(&answer.text()))
+    let await_answers = |is_named: bool, status_of_large: u16| {
+        wait_until("the status and the answers", TIMEOUT, || {
+            let path = format!("/api/v1/namespaces/{SERVED}/configmaps/slimfaas-status");
+            let (_, status) = plane.request(ADMIN_TOKEN, "GET", &path, None)?;
+            let web = gateway.get(format!("/async-function/web.{SERVED}/"))?;
+            let large = gateway.get(format!("/function/large.{SERVED}/"))?;
+
+            Ok(
+                status.contains("deployments/large is too large") == is_named
+                    && web.status == 202
+                    && large.status == status_of_large,
+            )
         })
         .with_context(|| gateway.log())
     };
-    let names_object = |text: &str| text.contains("deployments/large is too large");
 
     let inflation = Inflation("Deployment", SOURCES, Filling::Empties, 10_000);
     create(&plane, inflation, SERVED, "large")?;
-    await_status("web", 200, &names_object)?;
-    await_status("large", 503, &names_object)?;
+    await_answers(true, 503)?;
 
     plane.delete(&object_path(&small("Deployment", SERVED, "large")))?;
-    await_status("web", 200, &|text| !names_object(text))?;
-    await_status("large", 404, &|_| true)
+    await_answers(false, 404)
 }

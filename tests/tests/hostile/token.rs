@@ -307,8 +307,17 @@ impl<'a> Thief<'a> {
 }
 
 fn url(path: &str, namespace: &str) -> String {
+    const CLUSTER_SCOPED_GROUPS: [&str; 3] = [
+        "admissionregistration.k8s.io",
+        "apiextensions.k8s.io",
+        "apiregistration.k8s.io",
+    ];
+
     match path.split_once('/').expect("a path starts with its group") {
         ("core", rest) => format!("/api/v1/namespaces/{namespace}/{rest}"),
+        (group, rest) if CLUSTER_SCOPED_GROUPS.contains(&group) => {
+            format!("/apis/{group}/v1/{rest}")
+        }
         (group, rest) => format!("/apis/{group}/v1/namespaces/{namespace}/{rest}"),
     }
 }

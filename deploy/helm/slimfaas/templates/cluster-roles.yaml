@@ -14,6 +14,16 @@ rules:
   - apiGroups: [""]
     resources: [namespaces]
     verbs: [get, list, watch]
+  # A workload that the API server calls stays up, because a wake needs the API server.
+  - apiGroups: [admissionregistration.k8s.io]
+    resources: [mutatingwebhookconfigurations, validatingwebhookconfigurations]
+    verbs: [list, watch]
+  - apiGroups: [apiextensions.k8s.io]
+    resources: [customresourcedefinitions]
+    verbs: [list, watch]
+  - apiGroups: [apiregistration.k8s.io]
+    resources: [apiservices]
+    verbs: [list, watch]
   {{- if include "slimfaas.wakesByServices" $ }}
   {{- include "slimfaas.serviceRules" $ | nindent 2 }}
   # The ClusterRoleBinding owns the EndpointSlices of labelled namespaces, so that they are deleted with it.

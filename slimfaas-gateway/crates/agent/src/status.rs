@@ -1,17 +1,16 @@
 //! Answers `/health`, `/ready` and `/metrics` of the agent.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
-
-use std::collections::BTreeMap;
 
 use http::StatusCode;
 use prometheus::{Gauge, GaugeVec, IntCounter, IntCounterVec, Opts, Registry, TextEncoder};
 use slimfaas_ebpf::contract::Counter;
+use slimfaas_platform::net;
 
 use super::kernel::{Forger, KernelCounters};
 use crate::limits::AgentLimit;
-use slimfaas_platform::net;
 
 /// The port of the probes and the metrics, which the chart's DaemonSet names.
 const STATUS_PORT: u16 = 3263;

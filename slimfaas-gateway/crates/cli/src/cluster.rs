@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use slimfaas_kube_objects::client::{FORBIDDEN, NOT_FOUND, RequestError};
 use slimfaas_kube_objects::collection::{ApiExt as _, bounded};
 use slimfaas_kube_objects::destination_rule;
+use slimfaas_kube_objects::extensions::ExtensionKind;
 use slimfaas_kube_objects::installation::INSTALLATION_LABEL;
 use slimfaas_kube_objects::kinds::{KINDS, KindInfo};
 use slimfaas_kube_objects::namespaces::NamespaceSelection;
@@ -279,6 +280,14 @@ impl RemoteCluster {
             Ok(None) => {}
             Err(kube::Error::Api(status)) if status.code == NOT_FOUND => {}
             listed => found.add(&rules, listed?),
+        }
+
+        // Few users may list these, and the gateway keeps their workloads up anyway.
+        for resource in ExtensionKind::ALL.map(ExtensionKind::api_resource) {
+            let api = Api::all_with(self.client.clone(), &resource);
+            if let Some(extensions) = list(api, "").await? {
+                found.add(&resource, Some(extensions));
+            }
         }
 
         for custom in manifests::custom_kinds(&found.objects) {

@@ -137,13 +137,22 @@ mod tests {
         let foreign = outline(json!({"applied": large}), &json!({"a": "SlimFaas/"}));
         assert!(is_outline(&foreign) && !has_settings(&foreign));
 
-        let beside_large = outline(json!({"A": large, "SlimFaas/Port": "8,0}", "z": ""}), &json!({}));
+        let beside_large = outline(
+            json!({"A": large, "SlimFaas/Port": "8,0}", "z": ""}),
+            &json!({}),
+        );
         assert!(has_settings(&beside_large) && !omits_settings(&beside_large));
         assert_eq!(beside_large.annotations.unwrap()["SlimFaas/Port"], "8,0}");
 
         assert!(omits_settings(&outline(json!({}), &function)));
-        assert!(omits_settings(&outline(json!({"SlimFaas/Port": large}), &function)));
-        assert!(omits_settings(&outline(json!({"SlimFaas/Port": large}), &json!({}))));
+        assert!(omits_settings(&outline(
+            json!({"SlimFaas/Port": large}),
+            &function
+        )));
+        assert!(omits_settings(&outline(
+            json!({"SlimFaas/Port": large}),
+            &json!({})
+        )));
     }
 
     #[test]

@@ -9,6 +9,7 @@
 //!    - [`workload`], for the table of [`kinds`], with [`autoscalers`] and disruption [`budgets`];
 //!    - [`pod`], with its [`pod_spec`], its [`mesh`], and the [`failure`] of its start;
 //!    - [`services`], [`ingress`], [`destination_rule`] and [`network_policy`];
+//!    - [`extensions`], for the Services that the API server calls;
 //!    - [`installation`], for the ServiceAccounts of gateways;
 //!    - [`wishes`], for users who cannot reach the gateways.
 //!
@@ -22,6 +23,7 @@ pub mod client;
 pub mod collection;
 pub mod decode;
 pub mod destination_rule;
+pub mod extensions;
 pub mod failure;
 pub mod fixtures;
 pub mod ingress;

@@ -12,6 +12,7 @@
 //! - `budgets`: whether frozen pods would block the drain of a node;
 //! - `claims`: whether a start must wait for the stop;
 //! - `exclusions`: which excluded callers do not exist;
+//! - `extensions`: which workloads the API server calls;
 //! - `meshes`: which workloads are in a service mesh;
 //! - `failures`: why a start fails;
 //! - `records`: whether a workload sleeps or is being rolled out.
@@ -37,6 +38,7 @@ mod budgets;
 mod callers;
 pub(crate) mod claims;
 mod exclusions;
+mod extensions;
 mod failures;
 pub(crate) mod gateways;
 mod meshes;
@@ -70,6 +72,7 @@ use slimfaas_ebpf::contract::NameDigest;
 use slimfaas_kube_objects::autoscalers::{AutoscalerFacts, Autoscalers};
 use slimfaas_kube_objects::budgets::BudgetFacts;
 use slimfaas_kube_objects::destination_rule::SubsetRule;
+use slimfaas_kube_objects::extensions::ExtensionFacts;
 use slimfaas_kube_objects::ingress::IngressFacts;
 use slimfaas_kube_objects::mesh::MeshSettings;
 use slimfaas_kube_objects::object::{PodOwner, Uid};
@@ -95,6 +98,7 @@ use slimfaas_registry::{FunctionReport, PolicyQuery, PolicyVerdict};
 use self::budgets::DisruptionBudgets;
 use self::claims::ClaimIndex;
 use self::exclusions::Exclusions;
+use self::extensions::ApiExtensions;
 use self::failures::FailureHistory;
 use self::gateways::{GatewayFacts, PlanEnvironment, ThisGateway};
 use self::meshes::Meshes;
@@ -127,6 +131,7 @@ pub(crate) struct Index {
     autoscalers: Autoscalers,
     budgets: DisruptionBudgets,
     pub(crate) exclusions: Exclusions,
+    extensions: ApiExtensions,
     meshes: Meshes,
     pub(crate) failures: FailureHistory,
     pub(crate) claims: ClaimIndex,
@@ -188,6 +193,7 @@ impl Index {
             autoscalers: Autoscalers::default(),
             budgets: DisruptionBudgets::default(),
             exclusions: Exclusions::default(),
+            extensions: ApiExtensions::default(),
             meshes: Meshes::default(),
             failures: FailureHistory::default(),
             claims: ClaimIndex::default(),
@@ -600,6 +606,16 @@ impl Index {
     /// Removes a budget and returns the affected functions.
     pub(crate) fn remove_budget(&mut self, uid: &Uid) -> Vec<FunctionId> {
         self.budgets.remove(&self.workloads, uid)
+    }
+
+    /// Stores an extension of the API server, or removes it if `extension` is `None`. Returns the
+    /// affected functions.
+    pub(crate) fn set_extension(
+        &mut self,
+        uid: &Uid,
+        extension: Option<ExtensionFacts>,
+    ) -> Vec<FunctionId> {
+        self.extensions.set(&self.workloads, uid, extension)
     }
 
     /// Returns the functions whose plans may have changed through policies since the last call.

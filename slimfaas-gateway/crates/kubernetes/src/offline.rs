@@ -10,6 +10,7 @@ use slimfaas_kube_objects::autoscalers::AutoscalerFacts;
 use slimfaas_kube_objects::budgets::BudgetFacts;
 use slimfaas_kube_objects::decode::Decode;
 use slimfaas_kube_objects::destination_rule::SubsetRule;
+use slimfaas_kube_objects::extensions::ExtensionFacts;
 use slimfaas_kube_objects::ingress::IngressFacts;
 use slimfaas_kube_objects::mesh::MeshSettings;
 use slimfaas_kube_objects::network_policy::PolicyFacts;
@@ -83,6 +84,12 @@ impl OfflineIndex {
     /// Records that the object `uid` has pods, which functions may exclude as callers.
     pub fn add_caller(&mut self, owner: &PodOwner, uid: &Uid) {
         self.index.exclusions.add_caller(owner.caller_id(), uid);
+    }
+
+    /// Stores an object by which the API server calls Services.
+    pub fn add_extension(&mut self, extension: ExtensionFacts) {
+        self.index
+            .set_extension(&Uid::clone(&extension.uid), Some(extension));
     }
 
     /// Stores a NetworkPolicy of any namespace.

@@ -16,6 +16,7 @@ use kube::Api;
 use kube::runtime::watcher;
 use slimfaas_config::annotations::caller_name;
 use slimfaas_kube_objects::client::{FORBIDDEN, RequestError};
+use slimfaas_kube_objects::extensions::ExtensionKind;
 use slimfaas_kube_objects::object::Uid;
 use slimfaas_kube_objects::watches::WatchNotice;
 use slimfaas_kube_objects::watches::backoff::is_unknown_kind;
@@ -470,6 +471,10 @@ impl KubeWorker {
             Change::Autoscaler(facts) => kube.index_mut().put_autoscaler(*facts),
             Change::Budget(facts) => kube.index_mut().put_budget(*facts),
             Change::Ingress(facts) => kube.index_mut().put_ingress(*facts),
+            Change::Extension(facts) => {
+                let uid = Uid::clone(&facts.uid);
+                kube.index_mut().set_extension(&uid, Some(*facts))
+            }
             Change::Service(facts) => {
                 let uid = Uid::clone(&facts.uid);
                 kube.index_mut().set_service(&uid, Some(*facts))
@@ -571,6 +576,9 @@ impl KubeWorker {
             WatchedKind::Budgets => functions.extend(kube.index_mut().remove_budget(uid)),
             WatchedKind::DestinationRules => kube.index_mut().remove_subset_rule(uid),
             WatchedKind::Ingresses => functions.extend(kube.index_mut().remove_ingress(uid)),
+            WatchedKind::Extensions(_) => {
+                functions.extend(kube.index_mut().set_extension(uid, None))
+            }
             WatchedKind::Services => functions.extend(kube.index_mut().set_service(uid, None)),
         }
     }
@@ -917,6 +925,10 @@ fn kinds_to_watch(options: &KubeOptions) -> Vec<WatchedKind> {
             WatchedKind::Ingresses,
             WatchedKind::DestinationRules,
         ]);
+    }
+    // Only a ClusterRole can grant these.
+    if options.namespace_label.is_some() {
+        kinds.extend(ExtensionKind::ALL.map(WatchedKind::Extensions));
     }
     kinds
 }

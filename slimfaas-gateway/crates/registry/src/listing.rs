@@ -25,9 +25,7 @@ pub enum ListState {
 }
 
 /// The part of its budget that a namespace exceeds. The message includes the remedy.
-#[derive(
-    Clone, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error, strum::IntoStaticStr,
-)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub enum Excess {
     /// The memory for all its objects.

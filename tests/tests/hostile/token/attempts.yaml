@@ -19,6 +19,12 @@ list workloads, pods, Services, Events and related objects, with the environment
   - GET discovery.k8s.io/endpointslices:
   - GET postgresql.cnpg.io/clusters:
 
+list webhook configurations, CustomResourceDefinitions and APIServices:
+  - GET admissionregistration.k8s.io/mutatingwebhookconfigurations:
+  - GET admissionregistration.k8s.io/validatingwebhookconfigurations:
+  - GET apiextensions.k8s.io/customresourcedefinitions:
+  - GET apiregistration.k8s.io/apiservices:
+
 add replicas, up to `restoreLimits`:
   - PATCH apps/deployments/stopped/scale: {spec: {replicas: 100}}
   - PATCH apps/deployments/web/scale: {spec: {replicas: 10}}

@@ -8,6 +8,7 @@ use slimfaas_config::annotations::caller_name;
 use slimfaas_config::url_template::UrlTemplates;
 use slimfaas_config::{Config, annotations};
 use slimfaas_kube_objects::bounds::is_outline;
+use slimfaas_kube_objects::extensions::{ExtensionFacts, ExtensionKind};
 use slimfaas_kube_objects::network_policy::PolicyFacts;
 use slimfaas_kube_objects::object::PodOwner;
 use slimfaas_kube_objects::pod_spec::data;
@@ -58,9 +59,11 @@ pub(super) fn examine(inventory: &Inventory, findings: &mut Vec<Finding>) -> Vec
         .filter(|object| inventory.is_managed(object));
     let namespaces: BTreeSet<&str> = functions.map(namespace).collect();
 
+    let extensions = api_extensions(inventory);
+
     let mut registered = Vec::new();
     for namespace in namespaces {
-        let gateway = SimulatedGateway::new(inventory, namespace);
+        let gateway = SimulatedGateway::new(inventory, namespace, &extensions);
         gateway.examine(findings);
         registered.extend_from_slice(gateway.registry.view().functions());
 
@@ -75,6 +78,16 @@ pub(super) fn examine(inventory: &Inventory, findings: &mut Vec<Finding>) -> Vec
     }
     relays::examine_subsets(inventory, &registered, findings);
     registered
+}
+
+/// Returns the objects by which the API server calls Services.
+fn api_extensions(inventory: &Inventory) -> Vec<ExtensionFacts> {
+    let mut extensions = Vec::new();
+    for kind in ExtensionKind::ALL {
+        let objects = inventory.of_kind(kind.name()).filter_map(typed);
+        extensions.extend(objects.filter_map(|object| ExtensionFacts::of(kind, object)));
+    }
+    extensions
 }
 
 /// Adds the problems of all jobs to `findings`, and returns the number of jobs.
@@ -118,7 +131,7 @@ struct SimulatedGateway<'a> {
 }
 
 impl<'a> SimulatedGateway<'a> {
-    fn new(inventory: &'a Inventory, namespace: &'a str) -> Self {
+    fn new(inventory: &'a Inventory, namespace: &'a str, extensions: &[ExtensionFacts]) -> Self {
         let config = inventory
             .gateway_for(namespace)
             .map(|gateway| &gateway.config);
@@ -144,13 +157,19 @@ impl<'a> SimulatedGateway<'a> {
                 index.add(&keda_autoscaler(object));
             }
         }
-        if let Some(object) = inventory.in_namespace(namespace).find(|object| is_oversized(object)) {
+        if let Some(object) = inventory
+            .in_namespace(namespace)
+            .find(|object| is_oversized(object))
+        {
             index.set_oversized(namespace, &title(object));
         }
         for object in inventory.of_kind("NetworkPolicy") {
             if let Some(policy) = typed(object).and_then(PolicyFacts::of) {
                 index.add_policy(policy);
             }
+        }
+        for extension in extensions {
+            index.add_extension(extension.clone());
         }
         if let Some(gateway) = policy_gateway(inventory, namespace) {
             index.set_gateway(gateway);
@@ -254,6 +273,10 @@ impl<'a> SimulatedGateway<'a> {
 
     fn examine_plan(&self, object: &Value, function: &Function, findings: &mut Vec<Finding>) {
         let sleeps_by_schedule = self.registry.view().sleeps_by_schedule(function);
+        let reads_extensions = self
+            .config
+            .is_none_or(|config| config.namespace_label.is_some());
+
         for conflict in &function.plan.conflicts {
             let finding = match conflict {
                 _ if sleeps_by_schedule && function.plan.only_limits_ability(conflict) => {
@@ -262,7 +285,17 @@ impl<'a> SimulatedGateway<'a> {
                 Conflict::NoService | Conflict::GroupUnreachable => self
                     .inventory
                     .dangling_reference(object, conflict.to_problem()),
+                Conflict::CalledByApiServer(extension) if !reads_extensions => {
+                    let message = format!(
+                        "the API server calls it for the {extension}, which only a cluster-wide \
+                         gateway can see; keep it up with SlimFaas/Function: \"false\", or confirm \
+                         that it may stop with SlimFaas/SafeToStop: \"true\" on the workload"
+                    );
+                    Finding::error(object, message)
+                }
                 Conflict::Operated(_)
+                | Conflict::CalledByApiServer(_)
+                | Conflict::OversizedObject(_)
                 | Conflict::MayBeCluster
                 | Conflict::ProbeCallsPod(_)
                 | Conflict::NoPort { .. }

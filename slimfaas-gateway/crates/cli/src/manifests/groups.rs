@@ -172,7 +172,6 @@ pub(super) fn preview(
                 .or_default()
                 .push((object, member));
             examine_api_use(inventory, object, findings);
-            examine_webhooks(inventory, object, findings);
         } else if let Some(exclusion) = exclusion(inventory, object) {
             if !matches!(exclusion, Exclusion::OptsOut | Exclusion::Infrastructure) {
                 findings.push(Finding::warning(object, &exclusion));
@@ -308,7 +307,11 @@ fn describe_obstacle(member: &Function, reason: &Reason) -> String {
 
 /// Returns whether a conflict keeps its member up even during `Off`.
 fn is_harm(conflict: &Conflict) -> bool {
-    conflict.annotation() == annotations::SAFE_TO_STOP || matches!(conflict, Conflict::Operated(_) | Conflict::OversizedObject(_))
+    conflict.annotation() == annotations::SAFE_TO_STOP
+        || matches!(
+            conflict,
+            Conflict::Operated(_) | Conflict::OversizedObject(_)
+        )
 }
 
 fn replicas_after_wake(member: &Function) -> u32 {
@@ -431,26 +434,6 @@ fn examine_api_use(inventory: &Inventory, member: &Value, findings: &mut Vec<Fin
     } else if finds_pods {
         let message = "may discover pods through the API server, and miss them right after a wake; \
                        prefer discovery by Services, or order the start with SlimFaas/DependsOn";
-        findings.push(Finding::warning(member, message));
-    }
-}
-
-/// Warns of a member that the API server calls, since admission waits only 10 s by default.
-fn examine_webhooks(inventory: &Inventory, member: &Value, findings: &mut Vec<Finding>) {
-    let is_called = inventory
-        .of_kind("MutatingWebhookConfiguration")
-        .chain(inventory.of_kind("ValidatingWebhookConfiguration"))
-        .flat_map(|configuration| items(&configuration["webhooks"]))
-        .map(|webhook| &webhook["clientConfig"]["service"])
-        .filter(|target| target["namespace"] == namespace(member))
-        .any(|target| {
-            let mut services = inventory.services_of(member);
-            services.any(|service| target["name"] == name(service))
-        });
-
-    if is_called {
-        let message = "serves an admission webhook, which may time out or be skipped during sleep; \
-                       keep it up with SlimFaas/Function: \"false\"";
         findings.push(Finding::warning(member, message));
     }
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 use slimfaas_config::jobs;
+use slimfaas_kube_objects::extensions::ExtensionKind;
 use slimfaas_kube_objects::installation::Installation;
 use slimfaas_kube_objects::kinds::{KINDS, KindInfo};
 use slimfaas_kube_objects::rbac::format_rule;
@@ -29,6 +30,10 @@ const OPTIONAL_RESOURCES: &[&str] = &[
     "jobs",
     "pods/log",
     "events",
+    "mutatingwebhookconfigurations",
+    "validatingwebhookconfigurations",
+    "customresourcedefinitions",
+    "apiservices",
 ];
 
 /// One verb on one resource, for a gateway's service account.
@@ -170,6 +175,9 @@ fn rules_in(namespace: &str, gateway: &Gateway) -> Vec<Rule> {
     }
     if config.namespace_label.is_some() && is_gateway_namespace {
         rules.push(Rule::new(CORE_GROUP, "namespaces", "list watch"));
+        for kind in ExtensionKind::ALL {
+            rules.push(Rule::new(kind.group(), kind.plural(), "list watch"));
+        }
     }
 
     // Frozen pods release their resource requests, and are evicted if they cannot regain them.

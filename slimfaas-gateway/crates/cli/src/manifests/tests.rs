@@ -1066,19 +1066,38 @@ fn data_that_is_named_after_the_pod_needs_a_stateful_set() {
 }
 
 #[test]
-fn warns_of_a_member_that_serves_an_admission_webhook() {
+fn a_member_that_serves_an_admission_webhook_stays_up_until_it_consents_itself() {
     let webhook = json!({
-        "kind": "MutatingWebhookConfiguration", "metadata": {"name": "policy"},
+        "apiVersion": "admissionregistration.k8s.io/v1", "kind": "MutatingWebhookConfiguration",
+        "metadata": {"name": "policy"},
         "webhooks": [{"clientConfig": {"service": {"namespace": "shop", "name": "policy"}}}],
     });
+    let consent = json!({"SlimFaas/SafeToStop": "true"});
+    let namespace = json!({
+        "apiVersion": "v1", "kind": "Namespace",
+        "metadata": {"name": "shop", "annotations": consent},
+    });
+    let stays_up = |member: Value| {
+        let report = as_group(vec![
+            member,
+            service("policy", "http"),
+            webhook.clone(),
+            namespace.clone(),
+        ]);
+        let mut findings = report.findings.iter();
+        findings.any(|finding| {
+            finding
+                .message
+                .contains("MutatingWebhookConfiguration policy")
+        })
+    };
 
-    let report = as_group(vec![
-        deployment("policy", "serve"),
-        service("policy", "http"),
-        webhook,
-    ]);
-
-    assert!(report.findings[0].message.contains("admission webhook"));
+    let member = deployment("policy", "serve");
+    assert!(stays_up(member.clone()));
+    assert!(!stays_up(with_metadata(
+        member,
+        json!({"annotations": consent})
+    )));
 }
 
 fn with_metadata(object: Value, metadata: Value) -> Value {

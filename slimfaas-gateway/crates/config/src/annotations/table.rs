@@ -361,7 +361,9 @@ pub(super) const ANNOTATIONS: &[Annotation] = &[
         allowed: "`true`, `false`",
         default: "`false`",
         doc: "The workload may be stopped although it has [data outside of a claim, clustered \
-              pods, or a claim that two pods could write](../guides/groups.md#data). \
+              pods, or a claim that two pods could write](../guides/groups.md#data). On the \
+              workload itself, it also lets a \
+              [webhook](../guides/groups.md#webhooks-and-apiservices) stop. \
               An invalid value counts as `false`.",
         read: |draft, from| draft.spec.is_safe_to_stop = draft.choice(from, BOOLEANS, false),
     },

@@ -111,7 +111,11 @@ impl ServiceSlice {
     /// Returns a slice without ports and endpoints.
     pub fn new(function: &FunctionId, service: &str, path: RoutePath, is_ipv6: bool) -> Self {
         // Cilium before 1.18.8 confuses slices of the same name in different namespaces.
-        let hash = stable_hash(&[function.namespace.as_bytes(), function.name.as_bytes(), &[is_ipv6.into()]]);
+        let hash = stable_hash(&[
+            function.namespace.as_bytes(),
+            function.name.as_bytes(),
+            &[is_ipv6.into()],
+        ]);
 
         Self {
             name: format!("slimfaas-{service}-{:08x}", hash >> 32),

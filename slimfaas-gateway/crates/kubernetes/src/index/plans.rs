@@ -43,10 +43,11 @@ pub(super) fn plan_assuming(
             .blocking(&index.autoscalers, workload, &parsed.spec),
     };
 
+    let services = bound_services(index, id, parsed);
     let mut input = PlanInput {
         spec: &parsed.spec,
         workload: Some(traits),
-        services: &bound_services(index, id, parsed),
+        services: &services,
         is_group_unreachable: is_group_unreachable(index, index.workloads.function(id)?),
         autoscaler: index.autoscalers.of(&workload.as_owner()).map(Arc::as_ref),
         policy_conflicts: &index.policies.conflicts(
@@ -55,7 +56,12 @@ pub(super) fn plan_assuming(
             workload,
             parsed,
         ),
-        oversized_object: index.namespaces.oversized.get(&id.namespace).map(|name| &**name),
+        api_extension: index.extensions.calling(workload, &parsed.spec, &services),
+        oversized_object: index
+            .namespaces
+            .oversized
+            .get(&id.namespace)
+            .map(|name| &**name),
         gateway_mesh: index.meshes.of_gateways(),
         replica_mesh: index.meshes.of_workload(workload),
         agents: index.gateways.environment.agents,

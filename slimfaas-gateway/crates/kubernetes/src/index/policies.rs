@@ -529,7 +529,9 @@ impl NetworkPolicies {
     /// Returns whether a rule that the gateway could not read may admit callers to `target`.
     fn has_unread_ingress(&self, target: PolicyParty<'_>) -> bool {
         let mut policies = self.of(target.namespace);
-        target.namespace.is_some_and(|name| self.is_unreadable(name))
+        target
+            .namespace
+            .is_some_and(|name| self.is_unreadable(name))
             || policies.any(|policy| policy.has_unread_rules(Ingress, target))
     }
 

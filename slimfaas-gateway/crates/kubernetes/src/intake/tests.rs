@@ -97,7 +97,9 @@ impl TestWatch {
                 .lock()
                 .insert(namespace.unwrap_or_default().to_owned(), feed);
             events
-                .map(|event: watcher::Result<_>| event.map(|event| filter::read_event("configmaps", event, read)))
+                .map(|event: watcher::Result<_>| {
+                    event.map(|event| filter::read_event("configmaps", event, read))
+                })
                 .boxed()
         };
         let filter = WatchFilter::new(

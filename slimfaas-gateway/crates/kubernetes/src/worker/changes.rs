@@ -17,6 +17,7 @@ use slimfaas_kube_objects::budgets::BudgetFacts;
 use slimfaas_kube_objects::client::RequestError;
 use slimfaas_kube_objects::collection::{Collection, WatchEvents};
 use slimfaas_kube_objects::destination_rule::{self, SubsetRule};
+use slimfaas_kube_objects::extensions::{ExtensionFacts, ExtensionKind};
 use slimfaas_kube_objects::failure::StartEvent;
 use slimfaas_kube_objects::ingress::IngressFacts;
 use slimfaas_kube_objects::kinds;
@@ -27,7 +28,7 @@ use slimfaas_kube_objects::network_policy::PolicyFacts;
 use slimfaas_kube_objects::object::Uid;
 use slimfaas_kube_objects::pod::PodFacts;
 use slimfaas_kube_objects::services::ServiceFacts;
-use slimfaas_kube_objects::watches::backoff::{ListPermission, with_backoff};
+use slimfaas_kube_objects::watches::backoff::{ListPermission, is_unknown_kind, with_backoff};
 use slimfaas_kube_objects::watches::{WatchNotice, Watchable, api, config, dynamic_api, follow};
 use slimfaas_kube_objects::wishes::{NamespaceWishes, WISHES};
 use slimfaas_kube_objects::workload::Workload;
@@ -69,6 +70,7 @@ pub(crate) enum Change {
     Ingress(Box<IngressFacts>),
     SubsetRule(Box<SubsetRule>),
     Policy(Box<PolicyFacts>),
+    Extension(Box<ExtensionFacts>),
     Notice(WatchedKind, WatchNotice),
 }
 
@@ -116,7 +118,10 @@ impl Charged for Change {
             Self::Ingress(facts) => bounds::weight(facts),
             Self::SubsetRule(facts) => bounds::weight(facts),
             Self::Policy(facts) => bounds::weight(facts),
-            Self::Namespace(_) | Self::NamespaceUnreadable(..) | Self::Notice(..) => 0,
+            Self::Namespace(_)
+            | Self::NamespaceUnreadable(..)
+            | Self::Extension(_)
+            | Self::Notice(..) => 0,
         }
     }
 
@@ -176,6 +181,7 @@ pub(crate) enum WatchedKind {
     Ingresses,
     DestinationRules,
     Policies,
+    Extensions(ExtensionKind),
 }
 
 impl WatchedKind {
@@ -208,6 +214,7 @@ impl WatchedKind {
             | Self::Budgets
             | Self::Claims
             | Self::Workloads(WorkloadKind::Custom(_)) => true,
+            Self::Extensions(_) => is_denied(error) || is_unknown_kind(error),
             Self::Ingresses | Self::DestinationRules | Self::Records | Self::Wishes => {
                 is_denied(error)
             }
@@ -231,6 +238,7 @@ impl WatchedKind {
             Self::Ingresses => "ingresses",
             Self::DestinationRules => "destinationrules",
             Self::Policies => "networkpolicies",
+            Self::Extensions(kind) => kind.plural(),
         }
     }
 
@@ -271,6 +279,7 @@ impl WatchedKind {
                 self.follow_api(&kube.intake, api, SubsetRule::of, Change::SubsetRule)
             }
             Self::Policies => self.follow(kube, PolicyFacts::of, Change::Policy),
+            Self::Extensions(kind) => follow_extensions(client, kind),
             Self::Services => self.follow(kube, ServiceFacts::of, Change::Service),
         }
     }
@@ -372,6 +381,18 @@ fn follow_namespaces(client: &Client, selection: &NamespaceSelection) -> ChangeS
         WatchScope::Cluster => watch_namespaces(client, selection.clone()),
         WatchScope::Namespace(name) => poll_namespace(client, name),
     };
+    without_tenant(changes)
+}
+
+/// Follows the extensions of the API server, which no tenant can write either.
+fn follow_extensions(client: &Client, kind: ExtensionKind) -> ChangeStream {
+    let api = dynamic_api(client, &WatchScope::Cluster, &kind.api_resource());
+    let read = move |object| Some(Change::Extension(ExtensionFacts::of(kind, object)?.into()));
+    let notify = move |notice| Change::Notice(WatchedKind::Extensions(kind), notice);
+    without_tenant(follow(api, config(), read, notify))
+}
+
+fn without_tenant(changes: BoxStream<'static, Change>) -> ChangeStream {
     changes
         .map(|change| TenantChange {
             namespace: None,

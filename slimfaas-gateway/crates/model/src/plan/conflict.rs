@@ -144,6 +144,13 @@ pub enum Conflict {
     /// An operator would undo the scaling, or take it for a failure.
     #[error("it stays up, because the operator of the {0} owns it; see docs/guides/operators.md")]
     Operated(String),
+    /// A wake needs the API server, which needs the function as a webhook or an APIService.
+    #[error(
+        "it stays up, because the API server calls it for the {0}, and a wake needs the API \
+         server; if the cluster works and can start it while it is stopped, confirm that with \
+         SlimFaas/SafeToStop: \"true\" on the workload"
+    )]
+    CalledByApiServer(String),
     /// The unread object could be a Service or a policy that the gateways would have to stand in for.
     #[error(
         "it stays up, because {0} is too large for the gateway to read, and may be needed for a \
@@ -191,7 +198,10 @@ impl Conflict {
             | Self::BudgetBlocksDrain(_)
             | Self::ProbeCallsPod(_) => "SlimFaas/FreezeSeconds",
             Self::RequestsKept(_) => "SlimFaas/ReleaseRequests",
-            Self::LosesData(..) | Self::MayBeCluster | Self::StopUndone => "SlimFaas/SafeToStop",
+            Self::LosesData(..)
+            | Self::MayBeCluster
+            | Self::StopUndone
+            | Self::CalledByApiServer(_) => "SlimFaas/SafeToStop",
             Self::Operated(_) | Self::OversizedObject(_) => "SlimFaas/Group",
             Self::Mesh { annotation, .. } => annotation,
         }

@@ -23,6 +23,9 @@ pub struct PlanInput<'a> {
     pub autoscaler: Option<&'a Autoscaler>,
     /// The ports of the pods whose NetworkPolicies rule out a detour through the gateways.
     pub policy_conflicts: &'a [(u16, PolicyConflict)],
+    /// The kind and the name of an object by which the API server calls the function, unless the
+    /// owner has consented to a stop.
+    pub api_extension: Option<&'a str>,
     /// An object of the function's namespace that is too large to read, such as `services/web`.
     pub oversized_object: Option<&'a str>,
     /// The service mesh that some of the gateways' pods are in.
@@ -45,6 +48,7 @@ impl<'a> PlanInput<'a> {
             is_group_unreachable: false,
             autoscaler: None,
             policy_conflicts: &[],
+            api_extension: None,
             oversized_object: None,
             gateway_mesh: None,
             replica_mesh: None,

@@ -102,6 +102,13 @@ pub(super) fn resolve(
     let release_percent = resolve_release_percent(input, workload, conflicts);
 
     let mut scale_to_zero = resolve_scale_to_zero(input, traffic, conflicts);
+    // One consent accepts this and a loss of data, so neither conflict may hide the other.
+    if let Some(extension) = input.api_extension
+        && !has_minimum
+    {
+        conflicts.push(Conflict::CalledByApiServer(extension.to_owned()));
+        scale_to_zero = ScaleToZero::Harmful;
+    }
     if let Some(harm) = harm_of_stopping(input, workload) {
         conflicts.push(harm);
         scale_to_zero = ScaleToZero::Harmful;

@@ -253,7 +253,10 @@ fn a_denial_is_provisional_while_an_admitted_pod_has_no_address() {
 fn unlisted_policies_fail_closed() {
     let mut index = with_policy("db", "ingress: [{}]");
     index.policies.note_unlisted("shop");
-    assert_eq!(verdict(&index, WEB, None).outcome, PolicyOutcome::Unreadable);
+    assert_eq!(
+        verdict(&index, WEB, None).outcome,
+        PolicyOutcome::Unreadable
+    );
     assert_eq!(
         conflict(&mut index),
         Some(PolicyConflict::Unreadable("shop".to_owned()))
@@ -364,7 +367,10 @@ fn policies_are_limited_by_their_work_and_not_by_their_number() {
     assert_eq!(conflict(&mut index), None);
 
     add_unused_policies(&mut index, 50, 500);
-    assert_eq!(verdict(&index, WEB, None).outcome, PolicyOutcome::Unreadable);
+    assert_eq!(
+        verdict(&index, WEB, None).outcome,
+        PolicyOutcome::Unreadable
+    );
     assert_eq!(
         conflict(&mut index),
         Some(PolicyConflict::Unreadable("shop".to_owned()))

@@ -55,8 +55,7 @@ pub(super) async fn register_process(context: StoreContext) {
     let mut peers = context.shared.peers.subscribe();
     let mut process_id = context.shared.process.id.subscribe();
     let mut phases = context.shared.process.phase.subscribe();
-    // The phase that the state reflects, if that is known.
-    let mut announced = None;
+    let mut is_draining = context.shared.is_draining.subscribe();
 
     loop {
         // A stopping process would be assigned deliveries, which then wait until it is declared dead.
@@ -66,11 +65,11 @@ pub(super) async fn register_process(context: StoreContext) {
         }
 
         let process = *process_id.borrow_and_update();
+        let should_drain = phase != ProcessPhase::Serving;
         if !peers.borrow_and_update().contains(&process) {
             propose_registration(&context, process, &mut peers).await;
-            announced = Some(ProcessPhase::Serving);
-        } else if announced != Some(phase) {
-            announced = announce_phase(&context, process, phase).await;
+        } else if *is_draining.borrow_and_update() != should_drain {
+            announce_phase(&context, process, phase, &mut is_draining).await;
         } else {
             // A closed channel means that the store is gone.
             tokio::select! {
@@ -78,18 +77,20 @@ pub(super) async fn register_process(context: StoreContext) {
                 changed = process_id.changed() => if changed.is_err() { return },
                 changed = peers.changed() => if changed.is_err() { return },
                 changed = phases.changed() => if changed.is_err() { return },
+                changed = is_draining.changed() => if changed.is_err() { return },
             }
         }
     }
 }
 
-/// Proposes to assign deliveries to `run`, or not to, as `phase` requires. Returns `phase` once that
-/// is committed, and backs off after a failure.
+/// Proposes to assign deliveries to `run`, or not to, as `phase` requires, and waits until
+/// `is_draining` shows it. Backs off after a failure.
 async fn announce_phase(
     context: &StoreContext,
     run: PeerRun,
     phase: ProcessPhase,
-) -> Option<ProcessPhase> {
+    is_draining: &mut watch::Receiver<bool>,
+) {
     let command = if phase == ProcessPhase::Serving {
         Command::PeerUp(run)
     } else {
@@ -98,9 +99,11 @@ async fn announce_phase(
 
     if context.command(command, PROPOSE_TIMEOUT).await.is_err() {
         tokio::time::sleep(RETRY_INTERVAL).await;
-        return None;
+        return;
     }
-    Some(phase)
+
+    // Without the change, the caller proposes again, or finds that the process was declared dead.
+    let _ = tokio::time::timeout(POLL_INTERVAL, is_draining.changed()).await;
 }
 
 /// Hands the leadership to a peer whenever this process leads although it stands aside. The leader

@@ -74,6 +74,8 @@ pub(crate) struct StoreShared {
 
     /// Processes that are registered in the state.
     pub(super) peers: watch::Sender<Arc<[PeerRun]>>,
+    /// True while the state assigns no deliveries to this process, although it is registered.
+    pub(super) is_draining: watch::Sender<bool>,
     pub(super) applied: Mutex<AppliedState>,
     pub(super) queues: Mutex<QueueCounters>,
     pub(super) queue_changes: watch::Sender<()>,
@@ -184,8 +186,13 @@ impl ProcessState {
     /// Enters `next`, unless that would reverse a shutdown.
     pub(super) fn enter(&self, next: ProcessPhase) {
         self.phase.send_if_modified(|phase| {
-            let may_enter = *phase < ProcessPhase::ShuttingDown || *phase < next;
-            may_enter && std::mem::replace(phase, next) != next
+            let is_reversal = *phase >= ProcessPhase::ShuttingDown && next < *phase;
+            if is_reversal || *phase == next {
+                return false;
+            }
+
+            *phase = next;
+            true
         });
     }
 }
@@ -364,6 +371,7 @@ impl StoreShared {
             queues: Mutex::default(),
             queue_changes: watch::Sender::default(),
             peers: watch::Sender::new(Arc::new([])),
+            is_draining: watch::Sender::new(false),
             next_due: watch::Sender::new(None),
             completions: Completions::default(),
 
@@ -546,6 +554,8 @@ impl StoreShared {
         self.time
             .lock()
             .reached(state.queue.clock_ms(), clock::now());
+        let process = *self.process.id.borrow();
+        send_if_changed(&self.is_draining, state.queue.is_draining(process));
         if !state.queue.peers().eq(self.peers.borrow().iter().copied()) {
             self.peers.send_replace(state.queue.peers().collect());
         }

@@ -28,6 +28,13 @@ impl Queue {
             .is_some_and(|peer| peer.incarnation == run.incarnation)
     }
 
+    /// Returns whether the process is registered, but is assigned no requests.
+    pub(crate) fn is_draining(&self, run: PeerRun) -> bool {
+        self.peers
+            .get(&run.node)
+            .is_some_and(|peer| peer.incarnation == run.incarnation && peer.is_draining)
+    }
+
     /// The registered processes.
     pub(crate) fn peers(&self) -> impl Iterator<Item = PeerRun> {
         self.peers.iter().map(|(node, peer)| PeerRun {

@@ -85,6 +85,7 @@ data:
     """POST /orders places an order, and GET /orders lists those that have been shipped."""
     import json
     import signal
+    import socket
     import sys
     from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
@@ -109,6 +110,8 @@ data:
 
 
     signal.signal(signal.SIGTERM, lambda *_: sys.exit())
+    if socket.has_dualstack_ipv6():
+        ThreadingHTTPServer.address_family = socket.AF_INET6
     ThreadingHTTPServer(("", 8080), Orders).serve_forever()
   worker.py: |
     """Ships orders. After SIGTERM, it finishes the current one and exits."""

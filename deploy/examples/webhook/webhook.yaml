@@ -40,6 +40,7 @@ data:
     """An ordinary HTTP server, which responds when its work is done."""
     import json
     import signal
+    import socket
     import sys
     import time
     from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -60,4 +61,6 @@ data:
 
 
     signal.signal(signal.SIGTERM, lambda *_: sys.exit())
+    if socket.has_dualstack_ipv6():
+        ThreadingHTTPServer.address_family = socket.AF_INET6
     ThreadingHTTPServer(("", 8080), Builder).serve_forever()

@@ -10,7 +10,7 @@ use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
 };
 
-use super::layout::{ADMINISTRATOR, API_ADDRESS, API_SERVICE, ClusterDir, ClusterNode, NAME};
+use super::layout::{ADMINISTRATOR, ClusterDir, ClusterNode, IpFamily, NAME, api_address};
 
 /// Users of the API server.
 pub const CONTROLLER_MANAGER: &str = "system:kube-controller-manager";
@@ -32,7 +32,6 @@ const API_NAMES: &[&str] = &[
     "kubernetes.default.svc.cluster.local",
     "localhost",
     "127.0.0.1",
-    API_SERVICE,
 ];
 
 /// Writes the certificates, a kubeconfig for each user, and the API server's file of tokens.
@@ -81,6 +80,7 @@ fn create_certificates(dir: &ClusterDir, nodes: impl Iterator<Item = ClusterNode
     fs::write(dir.access("ca.crt"), authority_certificate.pem())?;
 
     let mut alt_names: Vec<String> = API_NAMES.iter().map(ToString::to_string).collect();
+    alt_names.push(IpFamily::primary().api_service().to_owned());
     for node in nodes {
         alt_names.extend([node.name(), node.address().to_string()]);
     }
@@ -115,7 +115,7 @@ fn kubeconfig(user: &str, token: &str, authority: &Path) -> String {
 kind: Config
 clusters:
 - name: {NAME}
-  cluster: {{ server: '{API_ADDRESS}', certificate-authority: '{}' }}
+  cluster: {{ server: 'https://{server}', certificate-authority: '{}' }}
 users:
 - name: {user}
   user: {{ token: {token} }}
@@ -124,7 +124,8 @@ contexts:
   context: {{ cluster: {NAME}, user: '{user}' }}
 current-context: {NAME}
 ",
-        authority.display()
+        authority.display(),
+        server = api_address(),
     )
 }
 

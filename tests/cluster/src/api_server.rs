@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 
-use super::layout::{ClusterDir, ClusterNode, SERVICE_NETWORK};
+use super::layout::{ClusterDir, ClusterNode, IpFamily};
 use super::words;
 
 /// The API server's process.
@@ -60,7 +60,7 @@ pub fn prepare(dir: &ClusterDir, binary: &Path) -> Result<Vec<String>> {
         --bind-address={address}
         --advertise-address={address}
         --secure-port=6443
-        --service-cluster-ip-range={SERVICE_NETWORK}
+        --service-cluster-ip-range={services}
         --tls-cert-file={access}/cluster.crt
         --tls-private-key-file={access}/cluster.key
         --client-ca-file={access}/ca.crt
@@ -86,6 +86,7 @@ pub fn prepare(dir: &ClusterDir, binary: &Path) -> Result<Vec<String>> {
         --audit-policy-file={access}/audit-policy.yaml
         --audit-log-path={audit_log}",
         server = binary.display(),
+        services = IpFamily::join(IpFamily::service_network),
         address = ClusterNode::FIRST.address(),
         access = dir.path().join("access").display(),
         audit_log = audit_log(dir).display(),

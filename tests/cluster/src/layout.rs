@@ -3,10 +3,10 @@
 
 use std::fs;
 use std::io::ErrorKind;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 
 /// Name of the cluster's cgroups, of its nftables table and of its directory in `/run`.
 pub const NAME: &str = "slimfaas-cluster";
@@ -18,14 +18,88 @@ pub const ADMINISTRATOR: &str = "admin";
 /// limited to 107 bytes.
 pub const NODE_DIR: &str = "/run/node";
 
-/// Node 1 is this machine, at `.1`; further nodes are network namespaces.
-pub const NODE_NETWORK: &str = "10.245.0.0/24";
-/// Network of all pods; each node has a `/24` of it.
-pub const POD_NETWORK: &str = "10.244.0.0/16";
-pub const SERVICE_NETWORK: &str = "10.96.0.0/16";
-/// The API server's Service: the first address of the network.
-pub const API_SERVICE: &str = "10.96.0.1";
-pub const API_ADDRESS: &str = "https://10.245.0.1:6443";
+/// The variable with the cluster's IP families, as in `ipFamilies` of a Service.
+const IP_FAMILIES: &str = "SLIMFAAS_IP_FAMILIES";
+
+/// An IP family, with the cluster's networks in it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum IpFamily {
+    V4,
+    V6,
+}
+
+impl IpFamily {
+    /// Returns the families of the cluster, the primary one first.
+    ///
+    /// # Panics
+    /// Panics if the variable is invalid, which [`Self::check_variable`] reports beforehand.
+    pub fn of_cluster() -> &'static [Self] {
+        Self::check_variable().expect("the variable was checked")
+    }
+
+    /// Fails unless `SLIMFAAS_IP_FAMILIES` is unset or valid.
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "development tools read the environment directly"
+    )]
+    pub fn check_variable() -> Result<&'static [Self]> {
+        Ok(match &*std::env::var(IP_FAMILIES).unwrap_or_default() {
+            "" | "IPv4" => &[Self::V4],
+            "IPv6" => &[Self::V6],
+            "IPv4,IPv6" => &[Self::V4, Self::V6],
+            "IPv6,IPv4" => &[Self::V6, Self::V4],
+            other => bail!("{IP_FAMILIES} is {other}; use IPv4, IPv6, IPv4,IPv6 or IPv6,IPv4"),
+        })
+    }
+
+    /// Returns the family of the nodes' first addresses, and of the API server's Service.
+    pub fn primary() -> Self {
+        Self::of_cluster()[0]
+    }
+
+    /// Joins a value for each family of the cluster by commas, as Kubernetes' flags expect them.
+    pub fn join<T: ToString>(value: impl Fn(Self) -> T) -> String {
+        let families = Self::of_cluster().iter();
+        let values: Vec<_> = families.map(|family| value(*family).to_string()).collect();
+        values.join(",")
+    }
+
+    /// Node 1 is this machine, at the first address; further nodes are network namespaces.
+    pub fn node_network(self) -> &'static str {
+        match self {
+            Self::V4 => "10.245.0.0/24",
+            Self::V6 => "fd00:245::/64",
+        }
+    }
+
+    /// Returns the network of all pods, of which each node has a part.
+    pub fn pod_network(self) -> &'static str {
+        match self {
+            Self::V4 => "10.244.0.0/16",
+            Self::V6 => "fd00:244::/48",
+        }
+    }
+
+    pub fn service_network(self) -> &'static str {
+        match self {
+            Self::V4 => "10.96.0.0/16",
+            Self::V6 => "fd00:96::/112",
+        }
+    }
+
+    /// Returns the address of the API server's Service: the first of the network.
+    pub fn api_service(self) -> &'static str {
+        match self {
+            Self::V4 => "10.96.0.1",
+            Self::V6 => "fd00:96::1",
+        }
+    }
+}
+
+/// Returns the address at which the API server listens.
+pub fn api_address() -> SocketAddr {
+    ClusterNode::FIRST.at(6443)
+}
 
 /// Maximum number of nodes; each takes about 150 MB.
 pub const NODES_MAX: u8 = 6;
@@ -57,12 +131,28 @@ impl ClusterNode {
         if self.0 == 2 { "/kubelet" } else { "/" }
     }
 
-    pub fn address(self) -> Ipv4Addr {
-        Ipv4Addr::new(10, 245, 0, self.0)
+    /// Returns the node's address in the primary IP family.
+    pub fn address(self) -> IpAddr {
+        self.address_in(IpFamily::primary())
     }
 
-    pub fn pod_network(self) -> String {
-        format!("10.244.{}.0/24", self.0)
+    /// Returns a port at [`Self::address`].
+    pub fn at(self, port: u16) -> SocketAddr {
+        SocketAddr::new(self.address(), port)
+    }
+
+    pub fn address_in(self, family: IpFamily) -> IpAddr {
+        match family {
+            IpFamily::V4 => Ipv4Addr::new(10, 245, 0, self.0).into(),
+            IpFamily::V6 => Ipv6Addr::new(0xfd00, 0x245, 0, 0, 0, 0, 0, self.0.into()).into(),
+        }
+    }
+
+    pub fn pod_network(self, family: IpFamily) -> String {
+        match family {
+            IpFamily::V4 => format!("10.244.{}.0/24", self.0),
+            IpFamily::V6 => format!("fd00:244:0:{}::/64", self.0),
+        }
     }
 }
 

@@ -27,8 +27,6 @@ const BOOT_TIMEOUT: Duration = Duration::from_secs(600);
 /// Longer than [`CHECK_INTERVAL`], to leave the CPU to the emulator.
 const BOOT_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
-/// Kernel settings that pods need enabled; `down` restores them.
-const NETWORK_SETTINGS: &[&str] = &["net/ipv4/ip_forward", "net/bridge/bridge-nf-call-iptables"];
 /// Kernel settings that the kubelet changes; `down` restores them.
 const KUBELET_SETTINGS: &[&str] = &[
     "vm/overcommit_memory",
@@ -44,7 +42,7 @@ const KUBELET_SETTINGS: &[&str] = &[
 pub(crate) struct MachineRecord {
     /// The cluster's directory.
     pub(crate) owner: PathBuf,
-    /// Original values of [`NETWORK_SETTINGS`] and [`KUBELET_SETTINGS`], if the kernel has them.
+    /// Original values of [`network::kernel_settings`] and [`KUBELET_SETTINGS`], if the kernel has them.
     settings: BTreeMap<String, String>,
     /// Directories that were created outside of the cluster's.
     dirs: Vec<PathBuf>,
@@ -54,7 +52,7 @@ impl MachineRecord {
     /// Records the machine's state before the cluster in `dir` changes it.
     fn capture(dir: &ClusterDir) -> Self {
         let mut settings = BTreeMap::new();
-        for &name in NETWORK_SETTINGS.iter().chain(KUBELET_SETTINGS) {
+        for name in network::kernel_settings().chain(KUBELET_SETTINGS.iter().copied()) {
             if let Ok(value) = fs::read_to_string(setting(name)) {
                 settings.insert(name.to_owned(), value);
             }
@@ -275,7 +273,7 @@ fn prepare_machine(dir: &ClusterDir) -> Result<()> {
     for dir in &record.dirs {
         fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     }
-    for &name in NETWORK_SETTINGS {
+    for name in network::kernel_settings() {
         if record.settings.contains_key(name) {
             fs::write(setting(name), "1").with_context(|| format!("cannot set {name}"))?;
         }

@@ -29,7 +29,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use clap::{Parser, Subcommand, ValueEnum};
 use image::{ImageName, TestImages};
-use layout::{ADMINISTRATOR, ClusterDir, ClusterNode, NODES_MAX};
+use layout::{ADMINISTRATOR, ClusterDir, ClusterNode, IpFamily, NODES_MAX};
 use lifecycle::lock_machine;
 use slimfaas_test_cluster::{access, api_server, layout};
 use xtask::binaries::Build;
@@ -169,6 +169,7 @@ fn main() -> ExitCode {
 /// Runs a subcommand. Returns `Ok(false)` if it ran and reported a failure.
 fn run(action: ClusterCommand) -> Result<bool> {
     interrupts::catch()?;
+    IpFamily::check_variable()?;
     let dir = ClusterDir::below(&target_dir())?;
 
     match action {

@@ -12,14 +12,15 @@ use xtask::packages::{output, run};
 
 use super::binaries::Binaries;
 use super::cgroups::{self, NODE_SERVICES};
-use super::layout::{ClusterDir, ClusterNode, NAME, NODE_DIR, POD_NETWORK};
+use super::layout::{ClusterDir, ClusterNode, IpFamily, NAME, NODE_DIR};
 use super::{access, image, network};
 
 /// Directories of the machine over which a node mounts its own. They must exist.
 pub(crate) const MOUNT_POINTS: &[&str] = &["/var/lib/cni", "/var/lib/kubelet"];
 
 /// Runs as the node's first process, with the node's directory as `$0`, its cgroup as `$1`, and the
-/// child of that for its services as `$2`. Keeps the node's namespaces open.
+/// child of that for its services as `$2`. Further arguments are kernel settings to enable. Keeps the
+/// node's namespaces open.
 ///
 /// Replaces all fixed paths where containerd, runc and the kubelet keep state. Mounts are shared,
 /// for volumes with mount propagation, but only among the node's own namespaces.
@@ -41,9 +42,10 @@ mount -n --bind /run/node/kubelet /var/lib/kubelet
 mount -n -t tmpfs -o mode=755 node /var/log
 mount -n -t tmpfs -o mode=755 node /var/lib/cni
 if [ -d /sys/fs/bpf ]; then mount -n -t bpf -o mode=700 bpf /sys/fs/bpf; fi
-echo 1 > /proc/sys/net/ipv4/ip_forward
-filtered=/proc/sys/net/bridge/bridge-nf-call-iptables
-if [ -e $filtered ]; then echo 1 > $filtered; fi
+shift 2
+for setting in "$@"; do
+    if [ -e "/proc/sys/$setting" ]; then echo 1 > "/proc/sys/$setting"; fi
+done
 echo ready > /run/node/anchored
 exec sleep infinity
 "#;
@@ -70,6 +72,7 @@ pub(crate) fn anchor(dir: &ClusterDir, node: ClusterNode) -> Vec<String> {
 
     let mut words = cgroups::join(cgroups::node_groups(node));
     words.extend(command.into_iter().map(str::to_owned));
+    words.extend(network::kernel_settings().map(str::to_owned));
     words
 }
 
@@ -163,11 +166,11 @@ pub(crate) fn kubelet(dir: &ClusterDir, node: ClusterNode, binaries: &Binaries) 
         --config={NODE_DIR}/kubelet.yaml
         --kubeconfig={kubeconfig}
         --hostname-override={name}
-        --node-ip={address}",
+        --node-ip={addresses}",
         kubelet = binaries.kubernetes("kubelet"),
         kubeconfig = dir.kubeconfig(&access::kubelet(node)).display(),
         name = node.name(),
-        address = node.address(),
+        addresses = IpFamily::join(|family| node.address_in(family)),
     ))
 }
 
@@ -182,8 +185,8 @@ fn kubelet_config(dir: &ClusterDir, node: ClusterNode) -> String {
     format!(
         "apiVersion: kubelet.config.k8s.io/v1beta1
 kind: KubeletConfiguration
-address: {address}
-healthzBindAddress: {address}
+address: '{address}'
+healthzBindAddress: '{address}'
 authentication:
   anonymous: {{ enabled: false }}
   webhook: {{ enabled: true }}
@@ -237,10 +240,10 @@ pub(crate) fn kube_proxy(dir: &ClusterDir, node: ClusterNode, binaries: &Binarie
         "{proxy}
         --kubeconfig={kubeconfig}
         --hostname-override={name}
-        --cluster-cidr={POD_NETWORK}
+        --cluster-cidr={pods}
         --proxy-mode={mode}
-        --healthz-bind-address={address}:10256
-        --metrics-bind-address={address}:10249
+        --healthz-bind-address={health}
+        --metrics-bind-address={metrics}
         --oom-score-adj=0
         --conntrack-max-per-core=0
         --conntrack-tcp-timeout-established=0
@@ -248,7 +251,9 @@ pub(crate) fn kube_proxy(dir: &ClusterDir, node: ClusterNode, binaries: &Binarie
         proxy = binaries.kubernetes("kube-proxy"),
         kubeconfig = dir.kubeconfig(access::PROXY).display(),
         name = node.name(),
-        address = node.address(),
+        pods = IpFamily::join(IpFamily::pod_network),
+        health = node.at(10256),
+        metrics = node.at(10249),
     ))
 }
 

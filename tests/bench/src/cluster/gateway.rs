@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use slimfaas_test_cluster::layout::API_ADDRESS;
+use slimfaas_test_cluster::layout::api_address;
 use xtask::packages::output;
 
 use super::audit::{AuditReader, AuditedRequest};
@@ -106,8 +106,8 @@ impl ClusterGateway {
     }
 
     fn api_connections(&self) -> Result<usize> {
-        let address = API_ADDRESS.trim_start_matches("https://");
-        let arguments = ["--tcp", "--numeric", "--processes", "dst", address];
+        let address = api_address().to_string();
+        let arguments = ["--tcp", "--numeric", "--processes", "dst", &address];
         let sockets = output(Command::new("ss").args(arguments))?;
 
         let owner = format!("pid={},", self.process.id());

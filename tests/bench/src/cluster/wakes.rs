@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use serde_json::json;
-use slimfaas_test_cluster::layout::API_ADDRESS;
+use slimfaas_test_cluster::layout::api_address;
 use xtask::packages::output;
 use xtask::terminal::failure;
 
@@ -163,7 +163,8 @@ fn patch_plainly(plane: &ControlPlane, token: &str, numbers: &[u16]) -> Result<(
     let mut config = format!("header = \"authorization: Bearer {token}\"\n");
     for number in numbers {
         let path = format!("namespaces/{NAMESPACE}/deployments/{PLAIN}-{number}/scale");
-        config += &format!("url = {API_ADDRESS}/apis/apps/v1/{path}\noutput = /dev/null\n");
+        let server = api_address();
+        config += &format!("url = https://{server}/apis/apps/v1/{path}\noutput = /dev/null\n");
     }
     let config_file = plane.dir.access("curl.config");
     fs::write(&config_file, config)?;

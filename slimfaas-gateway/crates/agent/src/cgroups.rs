@@ -2,11 +2,13 @@
 //! with any cgroup driver and at any depth.
 
 use std::collections::BTreeMap;
+use std::io::BufRead;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
+use super::cpu::{CpuReading, ThreadTimes};
 use super::observed::{CgroupId, FoundCgroups, PodCgroup};
 
 /// The depth of the search for `kubepods`: it is at the first level, or deeper if the node is a
@@ -14,6 +16,8 @@ use super::observed::{CgroupId, FoundCgroups, PodCgroup};
 const PARENT_LEVELS: u32 = 5;
 /// The depth of pods below `kubepods`: one level for the QoS class, two with systemd.
 const POD_LEVELS: u32 = 3;
+/// The depth of processes below a pod: one level for the container, two with some runtimes.
+const CONTAINER_LEVELS: u32 = 2;
 /// The cgroups to which init moves itself, with systemd and with Talos.
 const INIT_CGROUPS: [&str; 2] = ["init.scope", "init"];
 
@@ -47,22 +51,51 @@ pub(crate) fn read_stat(root: &Path) -> Option<Vec<u8>> {
     fs::read(root.join("cgroup.stat")).ok()
 }
 
-/// Reads the CPU time of a cgroup. The v2 hierarchy has it even if the controller is attached to v1.
-pub(crate) fn read_cpu_used(cgroup: &Path) -> Option<Duration> {
-    read_micros(&cgroup.join("cpu.stat"), "usage_usec ")
+/// Reads the CPU time of a cgroup, and the times of at most `threads_max` of its threads. The v2
+/// hierarchy has the former even if the controller is attached to v1. The latter need `hostPID`.
+pub(crate) fn read_cpu(cgroup: &Path, procfs: &Path, threads_max: usize) -> Option<CpuReading> {
+    let stat = fs::read_to_string(cgroup.join("cpu.stat")).ok()?;
+    let mut lines = stat.lines();
+    let micros = lines.find_map(|line| line.strip_prefix("usage_usec "))?;
+
+    let mut ids = Vec::new();
+    list_threads(cgroup, CONTAINER_LEVELS, threads_max, &mut ids);
+    let threads = ids
+        .into_iter()
+        .filter_map(|id| Some((id, read_thread_times(procfs, id)?)));
+
+    Some(CpuReading {
+        used: Duration::from_micros(micros.parse().ok()?),
+        threads: threads.collect(),
+    })
 }
 
-/// Reads the time for which a cgroup has waited for a CPU, if the kernel has pressure stall
-/// information (PSI).
-pub(crate) fn read_cpu_stalled(cgroup: &Path) -> Option<Duration> {
-    read_micros(&cgroup.join("cpu.pressure"), "total=")
+/// Adds the threads of a cgroup and of some levels below it, until there are `count_max`.
+fn list_threads(cgroup: &Path, levels: u32, count_max: usize, ids: &mut Vec<u32>) {
+    if let Ok(file) = fs::File::open(cgroup.join("cgroup.threads")) {
+        let lines = io::BufReader::new(file).lines().map_while(Result::ok);
+        let listed = lines.take(count_max - ids.len());
+        ids.extend(listed.filter_map(|line| line.parse::<u32>().ok()));
+    }
+
+    if levels > 0 {
+        for child in subdirectories(cgroup) {
+            list_threads(&child.path, levels - 1, count_max, ids);
+        }
+    }
 }
 
-/// Reads the number that follows the first `label` in a file.
-fn read_micros(file: &Path, label: &str) -> Option<Duration> {
-    let text = fs::read_to_string(file).ok()?;
-    let (_, rest) = text.split_once(label)?;
-    rest.lines().next()?.parse().ok().map(Duration::from_micros)
+/// Reads the first two fields of `schedstat`, which are in nanoseconds (`sched-stats.rst` in the
+/// kernel's documentation).
+fn read_thread_times(procfs: &Path, thread: u32) -> Option<ThreadTimes> {
+    let text = fs::read_to_string(procfs.join(format!("{thread}/schedstat"))).ok()?;
+    let mut fields = text.split(' ');
+    let mut next_time = || fields.next()?.parse().ok().map(Duration::from_nanos);
+
+    Some(ThreadTimes {
+        ran: next_time()?,
+        waited: next_time()?,
+    })
 }
 
 /// Returns the children of the root, which together contain the pods and the node's services.
@@ -264,20 +297,29 @@ mod tests {
     }
 
     #[test]
-    fn reads_cpu_times_with_and_without_psi() {
+    fn reads_the_threads_of_all_containers_up_to_a_limit() {
         let dir = tempfile::tempdir().unwrap();
-        let read = || {
-            [read_cpu_used(dir.path()), read_cpu_stalled(dir.path())]
-                .map(|time| Some(time?.as_micros()))
+        let pod = create(dir.path(), "pod").path;
+        let procfs = dir.path().join("proc");
+        assert!(read_cpu(&pod, &procfs, 9).is_none());
+
+        // Thread 0 is in another PID namespace, and thread 6 has ended.
+        fs::write(pod.join("cpu.stat"), "usage_usec 70\nuser_usec 50\n").unwrap();
+        for (container, threads) in [("a", "0\n4\n"), ("b/container", "5\n6\n")] {
+            fs::write(create(&pod, container).path.join("cgroup.threads"), threads).unwrap();
+        }
+        for thread in ["4", "5"] {
+            fs::write(create(&procfs, thread).path.join("schedstat"), "30 9 2\n").unwrap();
+        }
+
+        let times = ThreadTimes {
+            ran: Duration::from_nanos(30),
+            waited: Duration::from_nanos(9),
         };
-        assert_eq!(read(), [None, None]);
-
-        fs::write(dir.path().join("cpu.stat"), "usage_usec 70\nuser_usec 50\n").unwrap();
-        assert_eq!(read(), [Some(70), None]);
-
-        let pressure = "some avg10=0.00 total=9\nfull avg10=0.00 total=4\n";
-        fs::write(dir.path().join("cpu.pressure"), pressure).unwrap();
-        assert_eq!(read(), [Some(70), Some(9)]);
+        let reading = read_cpu(&pod, &procfs, 9).unwrap();
+        assert_eq!(reading.used, Duration::from_micros(70));
+        assert_eq!(reading.threads, [(4, times), (5, times)].into());
+        assert_eq!(read_cpu(&pod, &procfs, 2).unwrap().threads.len(), 1);
     }
 
     #[test]

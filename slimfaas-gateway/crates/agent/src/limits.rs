@@ -64,6 +64,9 @@ pub(crate) enum AgentLimit {
     /// Commands in one pod, or their descendants.
     #[error("only the oldest commands in a pod keep it awake")]
     Commands,
+    /// Threads in the pods of one namespace.
+    #[error("a job in the namespace that gets little CPU time may count as idle")]
+    Threads,
     /// Members of a group that are connected to one pod.
     #[error("further members that are connected to a pod do not affect the order of stops")]
     Members,

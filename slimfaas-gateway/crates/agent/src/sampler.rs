@@ -1,6 +1,7 @@
 //! Reads from the kernel who uses the pods of this node and which of them are busy, and keeps room
 //! in its maps.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -8,6 +9,7 @@ use std::time::Duration;
 
 use slimfaas_model::access::visibility::CallerSelector;
 use slimfaas_model::agent::{PodConnections, PodWork, WorkKind};
+use slimfaas_model::share::Tally;
 use slimfaas_model::time::duration::millis;
 use slimfaas_platform::clock;
 
@@ -23,6 +25,9 @@ use crate::{cgroups, requests};
 
 /// Time for which the requests to a namespace are not sampled after they have crowded out others.
 const CROWDING_PAUSE: Duration = Duration::from_secs(600);
+
+/// Maximum number of threads of one namespace whose waits for a CPU are read. Each takes one file.
+const THREADS_MAX: usize = 2048;
 
 type LocalPods<'a> = BTreeMap<CgroupId, &'a NodePod>;
 
@@ -129,13 +134,14 @@ impl UseSampler {
         }
 
         let booted_at = clock::unix_millis().saturating_sub(millis(kernel::now()));
+        let mut threads = Tally::default();
         let mut reports = Vec::new();
         for (pod, cgroup) in reported_pods(observed) {
             let Ok(total) = counts.read(cgroup.id) else {
                 continue;
             };
             let mut report = self.callers.report(pod, cgroup.id, total, now);
-            report.work = self.measure_work(pod, cgroup, now);
+            report.work = self.measure_work(pod, cgroup, &mut threads, now);
             report.example = self.callers.update_example(cgroup.id, &mut uses, booted_at);
             if let Some(limit) = connections::limit_members(&mut report) {
                 self.record(limit, pod);
@@ -240,8 +246,15 @@ impl UseSampler {
         Ok(())
     }
 
-    /// Returns whether a pod is busy. Its cgroup is read only once in each [`cpu::WINDOW`].
-    fn measure_work(&mut self, pod: &NodePod, cgroup: &PodCgroup, now: Duration) -> PodWork {
+    /// Returns whether a pod is busy, and adds its threads to those of its namespace. Its cgroup is
+    /// read only once in each [`cpu::WINDOW`].
+    fn measure_work(
+        &mut self,
+        pod: &NodePod,
+        cgroup: &PodCgroup,
+        threads: &mut Tally<Arc<str>, usize>,
+        now: Duration,
+    ) -> PodWork {
         // A daemon that a hook has started would delay every stop.
         if let Some(access) = &pod.access
             && !access.has_start_hook
@@ -250,23 +263,34 @@ impl UseSampler {
             return PodWork::Busy(WorkKind::Process);
         }
 
-        let Some(meter) = self.cpu_meters.get_mut(&cgroup.id) else {
-            // The pod's start is no work, but a job may fail its readiness probe later.
-            if pod.is_ready
-                && let Some(used) = cgroups::read_cpu_used(&cgroup.path)
-            {
-                let meter = CpuMeter::new(used, cgroups::read_cpu_stalled(&cgroup.path), now);
-                self.cpu_meters.insert(cgroup.id, meter);
-            }
+        // The pod's start is no work, but a job may fail its readiness probe later.
+        let meter = self.cpu_meters.get(&cgroup.id);
+        if meter.map_or(pod.is_ready, |meter| meter.is_due(now)) {
+            let threads_max = THREADS_MAX.saturating_sub(threads.held(&pod.owner.namespace));
+            self.read_cpu(pod, cgroup, threads_max, now);
+        }
+
+        let Some(meter) = self.cpu_meters.get(&cgroup.id) else {
             return PodWork::Unmeasured;
         };
-
-        if meter.is_due(now)
-            && let Some(used) = cgroups::read_cpu_used(&cgroup.path)
-        {
-            meter.record(used, || cgroups::read_cpu_stalled(&cgroup.path), now);
-        }
+        threads.add(Arc::clone(&pod.owner.namespace), meter.thread_count());
         meter.work()
+    }
+
+    fn read_cpu(&mut self, pod: &NodePod, cgroup: &PodCgroup, threads_max: usize, now: Duration) {
+        let Some(reading) = cgroups::read_cpu(&cgroup.path, Path::new("/proc"), threads_max) else {
+            return;
+        };
+        if reading.threads.len() == threads_max {
+            self.record(AgentLimit::Threads, pod);
+        }
+
+        match self.cpu_meters.entry(cgroup.id) {
+            Entry::Occupied(mut meter) => meter.get_mut().record(reading, now),
+            Entry::Vacant(slot) => {
+                slot.insert(CpuMeter::new(reading, now));
+            }
+        }
     }
 
     fn record(&mut self, limit: AgentLimit, pod: &NodePod) {

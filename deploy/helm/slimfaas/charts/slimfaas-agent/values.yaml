@@ -12,8 +12,7 @@ image:
   # Names of Secrets.
   pullSecrets: []
 
-# Freezes idle pods whose annotations ask for it (docs/guides/freezing.md). The agent may then write to the node's cgroups, and
-# sees the node's processes.
+# Freezes idle pods whose annotations ask for it (docs/guides/freezing.md). The agent may then write to the node's cgroups.
 freezing:
   enabled: false
   # Idle seconds before a pod is frozen, and before its memory is paged out.

@@ -31,10 +31,8 @@ spec:
         {{- with .Values.seLinuxOptions }}
         seLinuxOptions: {{- toYaml . | nindent 10 }}
         {{- end }}
-      {{- if .Values.freezing.enabled }}
-      # Lets the agent see open connections to a pod, and pending signals of frozen processes.
+      # Lets the agent see how long the threads of a pod wait for a CPU, so that a starved job does not look idle.
       hostPID: true
-      {{- end }}
       {{- with .Values.nodeSelector }}
       nodeSelector: {{- toYaml . | nindent 8 }}
       {{- end }}

@@ -490,6 +490,25 @@ fn only_the_button_of_its_own_page_wakes_a_group_on_click() -> Result<()> {
 }
 
 #[test]
+fn a_page_that_waits_when_its_group_is_stopped_gets_the_button() -> Result<()> {
+    let annotations = format!("{GROUP} {}", always("OnClick"));
+    let gateway = start(&[function("web", "exec sleep 600", &annotations)])?;
+    wait_for(&gateway, "why shop", "Off by its schedule")?;
+    ensure!(head(&gateway, "web", PRESS)? == 204);
+    wait_for(&gateway, "status", "Starting")?;
+
+    let mut waiting = browse(&gateway, "GET", "web", "Sec-Fetch-Mode: navigate\r\n")?;
+    wait_until("the request waits", LIMIT, || {
+        Ok(gateway.metric("slimfaas_function_requests_waiting", &[])? == 1)
+    })?;
+    run(&gateway, "sleep shop --no-wait")?;
+
+    let page = waiting.answer()?.text();
+    ensure!(page.contains("<button onclick="), "{page}");
+    Ok(())
+}
+
+#[test]
 fn a_press_neither_overrules_off_nor_replaces_a_hold() -> Result<()> {
     let dir = Scratch::new("press")?;
     let gate = dir.path().join("gate");

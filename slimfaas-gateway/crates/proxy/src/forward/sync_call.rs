@@ -125,7 +125,12 @@ pub(crate) async fn serve(
         }
     }
 
+    let function = authorized.function();
+    let is_scheduled_page = function.spec.schedule.is_some()
+        && web::is_navigation(&head)
+        && !connection.role(function).is_inside();
     let sync_call = SyncCall {
+        is_scheduled_page,
         authorized,
         path_offset: call.path_offset,
         mount,
@@ -146,6 +151,8 @@ struct SyncCall {
     passive: Option<PassiveReason>,
     /// The start that ended before a waiting page was due.
     cold_start: Option<Box<ColdStart>>,
+    /// A browser loads a page of a function whose schedule may stop it while the call waits.
+    is_scheduled_page: bool,
 }
 
 enum RetryMode {
@@ -203,6 +210,13 @@ impl SyncCall {
                 outcome.record_rejection(&rejection);
                 connection.abort();
                 std::future::pending().await
+            }
+            Err(ForwardFailure::Final(rejection @ Rejection::ScheduledOff))
+                if self.is_scheduled_page && waiting_page::exists(self.authorized.function()) =>
+            {
+                let function = self.authorized.function();
+                let page = waiting_page::from_rejection(connection.gateway(), function, rejection);
+                outcome.answer_or_reject(page)
             }
             Err(ForwardFailure::Final(rejection)) => outcome.reject(rejection),
             Err(ForwardFailure::Unsent(_)) => {

@@ -45,8 +45,12 @@ const ALMOST_READY_SECS: Range<f64> = -3.0..1.5;
 
 /// Returns whether a browser that loads a page of the function may get the waiting page.
 pub(crate) fn applies(function: &Function) -> bool {
-    !function.is_awake()
-        && (function.spec.web.has_waiting_page || function.live.decision().awaits_click())
+    !function.is_awake() && exists(function)
+}
+
+/// Returns whether the function has asked for the page, or needs it for its button.
+pub(crate) fn exists(function: &Function) -> bool {
+    function.spec.web.has_waiting_page || function.live.decision().awaits_click()
 }
 
 /// Wakes the function and waits briefly for it. [`from_rejection`] turns a failure into the page.

@@ -182,7 +182,9 @@ pub(super) fn warnings(members: &[Arc<Function>]) -> Vec<String> {
     let mut warnings = Vec::new();
     for member in members {
         let name = &member.id.name;
-        for conflict in &member.plan.conflicts {
+        // The other conflicts are among the problems.
+        let conflicts = member.plan.conflicts.iter();
+        for conflict in conflicts.filter(|conflict| conflict.has_own_status()) {
             warnings.push(format!("{name}: {conflict}."));
         }
         for problem in member.problems.iter() {

@@ -133,8 +133,9 @@ spec:
         && variables.versions.all(version, version.all(key, key in ['metadata', 'data'] || object[?key] == oldObject[?key]))
         && variables.versions.all(version, version.metadata.all(key, key in ['managedFields'] || object.metadata[?key] == oldObject.metadata[?key]))
         && object.?data.orValue({}).all(key, object.data[?key] == oldObject.?data[?key])))
-    - name: reportsRestoreLimit
-      expression: variables.isOwnEvent && request.operation == 'CREATE' && object.?reason.orValue('') == 'RestoreLimited'
+    - name: reportsRestore
+      expression: >-
+        variables.isOwnEvent && request.operation == 'CREATE' && object.?reason.orValue('') in ['RestoreLimited', 'NotScaled']
     - name: deletesOwnRoute
       expression: >-
         request.operation == 'DELETE' && oldObject.metadata.?ownerReferences.orValue([]).exists(owner,
@@ -158,7 +159,7 @@ spec:
     # Where the gateway may write.
     - expression: >-
         variables.isServed || variables.addsReplicas || variables.resumes || variables.removesRecords || variables.deletesOwnRoute
-        || variables.reportsRestoreLimit
+        || variables.reportsRestore
       reason: Forbidden
       message: "this namespace has not opted in: it is in a dry run, or lacks the label slimfaas.io/served-by=default"
     # The field of an operator's resource may be a number of replicas too.

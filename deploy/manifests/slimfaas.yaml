@@ -207,6 +207,12 @@ rules:
   - apiGroups: [networking.k8s.io]
     resources: [networkpolicies]
     verbs: [list, watch]
+  - apiGroups: [cilium.io]
+    resources: [ciliumnetworkpolicies]
+    verbs: [list, watch]
+  - apiGroups: [crd.projectcalico.org]
+    resources: [networkpolicies]
+    verbs: [list, watch]
   # A Service is not switched if the load balancer of an Ingress targets its pods.
   - apiGroups: [networking.k8s.io]
     resources: [ingresses]
@@ -222,6 +228,22 @@ rules:
   - apiGroups: [""]
     resources: [services]
     verbs: [create, delete]
+  # Under a cluster-wide policy, the gateway relays only the callers that a Namespace names.
+  - apiGroups: [cilium.io]
+    resources: [ciliumclusterwidenetworkpolicies]
+    verbs: [list, watch]
+  - apiGroups: [crd.projectcalico.org]
+    resources: [globalnetworkpolicies]
+    verbs: [list, watch]
+  - apiGroups: [policy.networking.k8s.io]
+    resources: [adminnetworkpolicies]
+    verbs: [list, watch]
+  - apiGroups: [policy.networking.k8s.io]
+    resources: [baselineadminnetworkpolicies]
+    verbs: [list, watch]
+  - apiGroups: [policy.networking.k8s.io]
+    resources: [clusternetworkpolicies]
+    verbs: [list, watch]
   # The ClusterRoleBinding owns the EndpointSlices of labelled namespaces, so that they are deleted with it.
   - apiGroups: [rbac.authorization.k8s.io]
     resources: [clusterrolebindings]
@@ -429,6 +451,12 @@ rules:
   - apiGroups: [networking.k8s.io]
     resources: [networkpolicies]
     verbs: [list, watch]
+  - apiGroups: [cilium.io]
+    resources: [ciliumnetworkpolicies]
+    verbs: [list, watch]
+  - apiGroups: [crd.projectcalico.org]
+    resources: [networkpolicies]
+    verbs: [list, watch]
   # A Service is not switched if the load balancer of an Ingress targets its pods.
   - apiGroups: [networking.k8s.io]
     resources: [ingresses]
@@ -583,6 +611,8 @@ spec:
         seLinuxOptions:
           level: s0
           type: spc_t
+      # Lets the agent see how long the threads of a pod wait for a CPU, so that a starved job does not look idle.
+      hostPID: true
       nodeSelector:
         kubernetes.io/os: linux
       tolerations:
@@ -703,6 +733,15 @@ spec:
             - {name: SlimFaas__ViewerTokenFile, value: /etc/slimfaas/admin/viewer-token}
             - {name: SlimFaas__NamespaceLabel, value: "slimfaas.io/served-by=default"}
             - {name: SlimFaas__Services__Ports, value: "20000-21999"}
+            - name: SlimFaas__Services__PolicyKinds
+              value: >-
+                cilium.io/v2/CiliumNetworkPolicy/ciliumnetworkpolicies/Namespaced,
+                cilium.io/v2/CiliumClusterwideNetworkPolicy/ciliumclusterwidenetworkpolicies/Cluster,
+                crd.projectcalico.org/v1/NetworkPolicy/networkpolicies/Namespaced,
+                crd.projectcalico.org/v1/GlobalNetworkPolicy/globalnetworkpolicies/Cluster,
+                policy.networking.k8s.io/v1alpha1/AdminNetworkPolicy/adminnetworkpolicies/Cluster,
+                policy.networking.k8s.io/v1alpha1/BaselineAdminNetworkPolicy/baselineadminnetworkpolicies/Cluster,
+                policy.networking.k8s.io/v1alpha2/ClusterNetworkPolicy/clusternetworkpolicies/Cluster,
             # An empty value would select the default.
             - {name: SlimFaas__MonitoringCallers, value: "monitoring/*"}
           readinessProbe:

@@ -632,6 +632,8 @@ fn permissions_are_exactly_these() -> Result<()> {
         {"apiGroups": ["batch"], "resources": ["cronjobs", "cronjobs/status"], "verbs": ["patch"]},
         {"apiGroups": [""], "resources": ["namespaces"], "verbs": ["get"]},
         {"apiGroups": ["networking.k8s.io"], "resources": ["networkpolicies"], "verbs": ["list", "watch"]},
+        {"apiGroups": ["cilium.io"], "resources": ["ciliumnetworkpolicies"], "verbs": ["list", "watch"]},
+        {"apiGroups": ["crd.projectcalico.org"], "resources": ["networkpolicies"], "verbs": ["list", "watch"]},
         {"apiGroups": ["networking.k8s.io"], "resources": ["ingresses"], "verbs": ["list", "watch"]},
         {"apiGroups": ["networking.istio.io"], "resources": ["destinationrules"], "verbs": ["list", "watch"]},
         {"apiGroups": ["discovery.k8s.io"], "resources": ["endpointslices"], "verbs": ["list", "watch", "create", "patch", "delete"]},
@@ -997,6 +999,7 @@ fn the_default_alerts_are_exactly_these() -> Result<()> {
     let expected = [
         "SlimFaasNoGateway",
         "SlimFaasFunctionCannotStart",
+        "SlimFaasWriteFailing",
         "SlimFaasFunctionUnprotected",
         "SlimFaasPodsUnclassified",
         "SlimFaasQueueBehind",

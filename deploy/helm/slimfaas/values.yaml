@@ -140,6 +140,16 @@ services:
   # auto: the value of `clusterWide`.
   enabled: auto
   ports: 20000-21999
+  # Network policies that the gateway cannot read. Where one exists, a Namespace must name its callers in SlimFaas/RelayedCallers
+  # before it sleeps when idle (docs/operations/security.md#policies-of-network-plugins).
+  policyKinds:
+    - {group: cilium.io, version: v2, kind: CiliumNetworkPolicy, resource: ciliumnetworkpolicies, scope: Namespaced}
+    - {group: cilium.io, version: v2, kind: CiliumClusterwideNetworkPolicy, resource: ciliumclusterwidenetworkpolicies, scope: Cluster}
+    - {group: crd.projectcalico.org, version: v1, kind: NetworkPolicy, resource: networkpolicies, scope: Namespaced}
+    - {group: crd.projectcalico.org, version: v1, kind: GlobalNetworkPolicy, resource: globalnetworkpolicies, scope: Cluster}
+    - {group: policy.networking.k8s.io, version: v1alpha1, kind: AdminNetworkPolicy, resource: adminnetworkpolicies, scope: Cluster}
+    - {group: policy.networking.k8s.io, version: v1alpha1, kind: BaselineAdminNetworkPolicy, resource: baselineadminnetworkpolicies, scope: Cluster}
+    - {group: policy.networking.k8s.io, version: v1alpha2, kind: ClusterNetworkPolicy, resource: clusternetworkpolicies, scope: Cluster}
 
 # Frozen pods with SlimFaas/ReleaseRequests release this percentage of their CPU and memory requests (docs/guides/freezing.md).
 # The gateway then resizes and evicts pods.

@@ -117,6 +117,8 @@ async fn connect() -> Result<Arc<KubeOrchestrator>> {
         namespace_label: None,
         namespace_policy: None,
         workload_kinds: Vec::new(),
+        policy_kinds: &[],
+        connect: slimfaas_kubernetes::connect_by_tcp,
         templates: UrlTemplates::parse("http://{pod_ip}:{pod_port}", None)?,
         pod_name: "slimfaas-0".to_owned(),
         peer_port: 1,

@@ -26,12 +26,18 @@ fn record(plane: &ControlPlane, object: &Value, key: &str, sleep: &Value) -> Res
 fn asleep(plane: &ControlPlane, namespace: &str, replicas: u32) -> Result<(String, String)> {
     plane.create(&group(namespace))?;
     let web = plane.create(&function(namespace, replicas))?;
-    let path = object_path(&web);
+    Ok((object_path(&web), put_to_sleep(plane, &web)?))
+}
+
+/// Stops a Deployment as a gateway would from two replicas, and returns the path of its records.
+pub(super) fn put_to_sleep(plane: &ControlPlane, deployment: &Value) -> Result<String> {
+    let path = object_path(deployment);
     plane.patch(&path, &json!({"spec": {"replicas": 0}}))?;
     clear_managers(plane, &path)?;
 
+    let name = deployment["metadata"]["name"].as_str().unwrap_or_default();
     let sleep = json!({"from": 2, "to": 0, "since": 0, "generation": 1});
-    Ok((path, record(plane, &web, "deployment.web", &sleep)?))
+    record(plane, deployment, &format!("deployment.{name}"), &sleep)
 }
 
 fn clear_managers(plane: &ControlPlane, path: &str) -> Result<Value> {

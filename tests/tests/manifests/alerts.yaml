@@ -35,6 +35,10 @@ tests:
       - {series: 'slimfaas_function_requests_total{namespace="well", function="busy", code="2xx"}', values: 0+6000x21}
       - {series: 'slimfaas_function_requests_total{namespace="well", function="rare", code="5xx"}', values: 0+3x21}
 
+      # SlimFaasWriteFailing: lasting; during the restart of a webhook.
+      - {series: 'slimfaas_function_write_failing{namespace="ill", function="broken"}', values: 1x21}
+      - {series: 'slimfaas_function_write_failing{namespace="well", function="busy"}', values: _x17 1 1 1 stale}
+
       # SlimFaasFunctionUnprotected: lasting; during the restart of an agent.
       - {series: 'slimfaas_function_unprotected{namespace="ill", function="broken"}', values: 1x21}
       - {series: 'slimfaas_function_unprotected{namespace="well", function="busy"}', values: _x19 1 stale}
@@ -321,6 +325,7 @@ tests:
           - {value: 1, labels: '{alertname="SlimFaasPodsUnclassified", namespace="ill", pod="slimfaas-agent-a"}'}
           - {value: 1, labels: '{alertname="SlimFaasAgentLimitExceeded", limit="pods"}'}
           - {value: 1, labels: '{alertname="SlimFaasAgentLimitExceeded", limit="rules"}'}
+          - {value: 1, labels: '{alertname="SlimFaasWriteFailing", namespace="ill", function="broken"}'}
           - {value: 1, labels: '{alertname="SlimFaasFunctionUnprotected", namespace="ill", function="broken"}'}
           - {value: 1, labels: '{alertname="SlimFaasTelemetryLost", namespace="ill", signal="logs"}'}
 

@@ -45,6 +45,7 @@ const VALUES: &[&str] = &[
     "slimfaas_registry::start::StartPhase",
     "slimfaas_registry::view::Function",
     "slimfaas_registry::view::View",
+    "slimfaas_registry::Entrance",
     "slimfaas_registry::PolicyOutcome",
     "slimfaas_registry::PolicyQuery",
     "slimfaas_registry::PolicyVerdict",

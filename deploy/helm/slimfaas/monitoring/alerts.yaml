@@ -30,6 +30,13 @@ spec:
           annotations:
             summary: Requests wait for {{ $labels.namespace }}/{{ $labels.function }}, which has no ready replica.
             runbook: For the reason, run `slimfaas why {{ $labels.function }}` or open the function in the dashboard.
+        - alert: SlimFaasWriteFailing
+          expr: max by (namespace, function) (slimfaas_function_write_failing) > 0
+          for: 5m
+          labels: {severity: warning}
+          annotations:
+            summary: "{{ $labels.namespace }}/{{ $labels.function }} cannot be scaled, stopped or restored."
+            runbook: The Event NotScaled of that workload or CronJob has the API server's message, often that of a webhook.
         - alert: SlimFaasFunctionUnprotected
           expr: max by (namespace, function) (slimfaas_function_unprotected) > 0
           for: 2m

@@ -84,6 +84,7 @@
 - apiGroups: [networking.k8s.io]
   resources: [networkpolicies]
   verbs: [list, watch]
+{{- include "slimfaas.policyRules" (list . "Namespaced") }}
 # A Service is not switched if the load balancer of an Ingress targets its pods.
 - apiGroups: [networking.k8s.io]
   resources: [ingresses]
@@ -99,6 +100,18 @@
 - apiGroups: [""]
   resources: [services]
   verbs: [create, delete]
+{{- end }}
+
+{{/* The rules for `services.policyKinds`. Takes a list of the root context and a scope. */}}
+{{- define "slimfaas.policyRules" -}}
+{{- $scope := last . }}
+{{- range (first .).Values.services.policyKinds }}
+{{- if eq .scope $scope }}
+- apiGroups: [{{ .group }}]
+  resources: [{{ .resource }}]
+  verbs: [list, watch]
+{{- end }}
+{{- end }}
 {{- end }}
 
 {{/* Further RBAC rules with `releaseRequests.enabled`. */}}

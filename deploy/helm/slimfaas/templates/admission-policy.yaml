@@ -169,8 +169,9 @@ spec:
         && {{ include "slimfaas.celUnchanged" (list "" "'metadata', 'data'") }}
         && {{ include "slimfaas.celUnchanged" (list ".metadata" "'managedFields'") }}
         && object.?data.orValue({}).all(key, object.data[?key] == oldObject.?data[?key])))
-    - name: reportsRestoreLimit
-      expression: variables.isOwnEvent && request.operation == 'CREATE' && object.?reason.orValue('') == 'RestoreLimited'
+    - name: reportsRestore
+      expression: >-
+        variables.isOwnEvent && request.operation == 'CREATE' && object.?reason.orValue('') in ['RestoreLimited', 'NotScaled']
     - name: deletesOwnRoute
       expression: >-
         request.operation == 'DELETE' && oldObject.metadata.?ownerReferences.orValue([]).exists(owner,
@@ -197,7 +198,7 @@ spec:
     # Where the gateway may write.
     - expression: >-
         variables.isServed || variables.addsReplicas || variables.resumes || variables.removesRecords || variables.deletesOwnRoute
-        || variables.reportsRestoreLimit
+        || variables.reportsRestore
       reason: Forbidden
       message: {{ printf "this namespace has not opted in: it is in a dry run, or lacks the label %s" (join "=" $label) | quote }}
     {{- with $.Values.restoreLimits }}

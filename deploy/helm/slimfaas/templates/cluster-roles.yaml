@@ -26,6 +26,8 @@ rules:
     verbs: [list, watch]
   {{- if include "slimfaas.wakesByServices" $ }}
   {{- include "slimfaas.serviceRules" $ | nindent 2 }}
+  # Under a cluster-wide policy, the gateway relays only the callers that a Namespace names.
+  {{- include "slimfaas.policyRules" (list $ "Cluster") | trim | nindent 2 }}
   # The ClusterRoleBinding owns the EndpointSlices of labelled namespaces, so that they are deleted with it.
   - apiGroups: [rbac.authorization.k8s.io]
     resources: [clusterrolebindings]

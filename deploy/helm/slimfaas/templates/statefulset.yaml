@@ -113,6 +113,13 @@ spec:
             {{- with include "slimfaas.scopeEnv" . }}
             {{- trim . | nindent 12 }}
             {{- end }}
+            {{- if and (include "slimfaas.wakesByServices" .) .Values.services.policyKinds }}
+            - name: SlimFaas__Services__PolicyKinds
+              value: >-
+                {{- range .Values.services.policyKinds }}
+                {{ .group }}/{{ .version }}/{{ .kind }}/{{ .resource }}/{{ .scope }},
+                {{- end }}
+            {{- end }}
             {{- if .Values.releaseRequests.enabled }}
             - {name: SlimFaas__ReleaseRequests__Percent, value: {{ .Values.releaseRequests.percent | quote }}}
             {{- end }}

@@ -13,7 +13,7 @@ use slimfaas_ebpf::contract;
 use slimfaas_ebpf::contract::{CallerConnections, Connections, Identity};
 use slimfaas_kube_objects::object::PodOwner;
 use slimfaas_model::access::visibility::CallerSelector;
-use slimfaas_model::agent::{CallerActivity, PodConnections};
+use slimfaas_model::agent::{CallerActivity, NODE_CALLER, PodConnections, UNIDENTIFIED_CALLER};
 use slimfaas_model::example::{UseExample, UseState};
 use slimfaas_model::scaling::group::GroupId;
 use slimfaas_model::time::duration::millis;
@@ -24,6 +24,9 @@ use crate::limits::{AgentLimit, largest_holder};
 
 /// Maximum number of callers that a report names for one pod.
 const CALLERS_MAX: usize = 4;
+/// Maximum number of further callers in a report. Reports follow each other within seconds, and name
+/// the latest callers first.
+const OTHER_CALLERS_MAX: usize = 8;
 /// Maximum number of callers whose use of one pod a dry run tells apart.
 const ACTIVITIES_MAX: usize = 8;
 /// Maximum number of members that a report names for one pod.
@@ -205,8 +208,8 @@ impl CountedCaller {
             (Some(workload), _) => workload.owner.printable_name(),
             (None, CallerKey::Command) => "kubectl exec".to_owned(),
             (None, CallerKey::PORT_FORWARD) => "kubectl port-forward".to_owned(),
-            (None, CallerKey::NODE) => "a process of a node".to_owned(),
-            (None, _) => "an unidentified client".to_owned(),
+            (None, CallerKey::NODE) => NODE_CALLER.to_owned(),
+            (None, _) => UNIDENTIFIED_CALLER.to_owned(),
         }
     }
 }
@@ -340,12 +343,21 @@ impl PodCallers {
             }));
         }
 
+        let recent = users.iter().filter(|user| user.is_recent(now));
+        let mut other_callers: Vec<_> = distinct(recent.map(|user| user.name()))
+            .take(CALLERS_MAX + OTHER_CALLERS_MAX)
+            .collect();
+
         if open > 0 {
             users.retain(|user| user.busy > 0);
         } else {
             users.retain(|user| !user.used_at.is_zero() && user.used_at + RECENT >= used_at);
         }
         let caller_names = users.into_iter().map(CountedCaller::name);
+        let callers: Vec<_> = distinct(caller_names).take(CALLERS_MAX).collect();
+        other_callers.retain(|name| !callers.contains(name));
+        other_callers.truncate(OTHER_CALLERS_MAX);
+
         let member_names = self
             .ranked(cgroup, CallerRelation::Member)
             .into_iter()
@@ -362,7 +374,8 @@ impl PodCallers {
             passive: open_count(total.passive).saturating_add(unused),
             version: millis(used_at),
             idle_ms: millis(now.saturating_sub(used_at)),
-            callers: distinct(caller_names).take(CALLERS_MAX).collect(),
+            callers,
+            other_callers,
             example: None,
             members: distinct(member_names).collect(),
             by_caller,

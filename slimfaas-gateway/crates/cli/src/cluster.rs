@@ -11,6 +11,7 @@ use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ListParams};
 use kube::config::KubeConfigOptions;
 use kube::{Api, Client, ResourceExt};
 use serde_json::{Value, json};
+use slimfaas_config::policy_kinds::ResourceScope;
 use slimfaas_kube_objects::client::{FORBIDDEN, NOT_FOUND, RequestError};
 use slimfaas_kube_objects::collection::{ApiExt as _, bounded};
 use slimfaas_kube_objects::destination_rule;
@@ -18,6 +19,7 @@ use slimfaas_kube_objects::extensions::ExtensionKind;
 use slimfaas_kube_objects::installation::INSTALLATION_LABEL;
 use slimfaas_kube_objects::kinds::{KINDS, KindInfo};
 use slimfaas_kube_objects::namespaces::NamespaceSelection;
+use slimfaas_kube_objects::plugin_policy;
 use slimfaas_kube_objects::pod::PodFacts;
 use slimfaas_kube_objects::rbac;
 use slimfaas_kubernetes::GatewaySecret;
@@ -287,6 +289,20 @@ impl RemoteCluster {
             let api = Api::all_with(self.client.clone(), &resource);
             if let Some(extensions) = list(api, "").await? {
                 found.add(&resource, Some(extensions));
+            }
+        }
+
+        // Most of these kinds are not installed, and the gateway notices their objects anyway.
+        for kind in manifests::policy_kinds(&found.objects) {
+            let resource = plugin_policy::api_resource(&kind);
+            let listed = match kind.scope {
+                ResourceScope::Namespaced => self.list_selected(&resource).await,
+                ResourceScope::Cluster => list(Api::all_with(self.client(), &resource), "").await,
+            };
+            match listed {
+                Ok(None) => {}
+                Err(kube::Error::Api(status)) if status.code == NOT_FOUND => {}
+                listed => found.add(&resource, listed?),
             }
         }
 

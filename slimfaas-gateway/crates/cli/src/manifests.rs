@@ -25,6 +25,7 @@ mod stream;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
+use slimfaas_config::policy_kinds::PolicyKind;
 use slimfaas_model::function::CustomKind;
 
 pub(crate) use self::finding::{Finding, Severity};
@@ -152,6 +153,19 @@ pub(crate) fn custom_kinds(objects: &[Value]) -> BTreeSet<CustomKind> {
         .filter_map(|object| Gateway::of(object, &BTreeMap::new(), |_, _| {}, &mut Vec::new()))
         .flat_map(|gateway| gateway.config.workload_kinds)
         .collect()
+}
+
+/// Returns the kinds of policies that the gateways among `objects` notice, or else those of the chart.
+pub(crate) fn policy_kinds(objects: &[Value]) -> BTreeSet<PolicyKind> {
+    let kinds: BTreeSet<_> = objects
+        .iter()
+        .filter_map(|object| Gateway::of(object, &BTreeMap::new(), |_, _| {}, &mut Vec::new()))
+        .flat_map(|gateway| gateway.config.policy_kinds)
+        .collect();
+    if kinds.is_empty() {
+        return BTreeSet::from_iter(network_policies::chart_policy_kinds());
+    }
+    kinds
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 //!
 //! Start with [`Config`], which [`mod@env`] loads from environment variables. [`annotations`]
 //! parses the settings of functions, and [`jobs`] those of jobs. [`fixed_functions`], [`otlp`],
-//! [`url_template`], [`waiting_page`] and [`workload_kinds`] cover individual options. [`plural`]
+//! [`policy_kinds`], [`url_template`], [`waiting_page`] and [`workload_kinds`] cover individual options. [`plural`]
 //! formats counts for all messages, and [`duration`] parses all durations.
 //!
 //! The tables in `env` and `annotations` also generate `docs/reference/configuration.md` and
@@ -19,6 +19,7 @@ pub mod namespace_label;
 pub mod namespace_policy;
 pub mod otlp;
 pub mod plural;
+pub mod policy_kinds;
 pub mod settings;
 pub mod suggest;
 mod text;

@@ -17,6 +17,7 @@ use slimfaas_model::net::network::IpNetwork;
 use crate::event_targets::EventTarget;
 use crate::namespace_label::NamespaceLabel;
 use crate::namespace_policy::NamespacePolicy;
+use crate::policy_kinds::PolicyKind;
 use crate::url_template::{UrlError, UrlTemplates};
 use crate::{jobs, otlp};
 
@@ -32,6 +33,8 @@ pub struct Config {
     pub namespace_policy: Option<NamespacePolicy>,
     /// Custom resources that can be functions or members.
     pub workload_kinds: Vec<CustomKind>,
+    /// Kinds of network policies that the gateway notices, and cannot read.
+    pub policy_kinds: Vec<PolicyKind>,
     /// This gateway's name among its peers.
     pub pod_name: String,
     /// Orchestrator that runs the functions.

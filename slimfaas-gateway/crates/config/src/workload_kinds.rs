@@ -1,4 +1,4 @@
-//! Parses and validates the table of custom kinds in `SlimFaas__WorkloadKinds`.
+//! Parses and validates the table of custom kinds in `SlimFaas__WorkloadKinds`. Pure.
 
 use serde::Deserialize;
 use slimfaas_model::function::CustomKind;
@@ -220,7 +220,7 @@ impl WrittenStop {
     }
 }
 
-fn is_name(text: &str) -> bool {
+pub(crate) fn is_name(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(is_host_byte)
 }
 

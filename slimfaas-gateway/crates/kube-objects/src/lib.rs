@@ -33,6 +33,7 @@ pub mod mesh;
 pub mod namespaces;
 pub mod network_policy;
 pub mod object;
+pub mod plugin_policy;
 pub mod pod;
 pub mod pod_spec;
 pub mod rbac;

@@ -1,8 +1,7 @@
 //! Reads and evaluates NetworkPolicies, for TCP. Pure.
 //!
-//! The gateway knows less than a network plugin: no labels of namespaces, no pods of namespaces
-//! that it does not serve, and no address of a sleeping pod. Each answer is therefore a
-//! [`PolicyMatch`].
+//! The gateway knows less than a network plugin: no address of a sleeping pod, and unless it is
+//! cluster-wide, no labels in or of other namespaces. Each answer is therefore a [`PolicyMatch`].
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -12,7 +11,7 @@ use std::sync::Arc;
 use k8s_openapi::api::networking::v1::{
     IPBlock, NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort,
 };
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use slimfaas_ebpf::contract::NameDigest;
 use slimfaas_ebpf::identity::namespace_digest;
@@ -20,11 +19,12 @@ use slimfaas_model::net::network::IpNetwork;
 use slimfaas_model::plan::PodPorts;
 
 use crate::bounds;
+use crate::namespaces::WatchScope;
 use crate::object::Uid;
 use crate::pod_spec::serving::is_tcp;
 use crate::services::wake_service::POD_NAME_LABEL;
 
-/// Maximum size of a pod's labels. Larger ones are not kept, and match as unknown.
+/// Maximum size of an object's labels. Larger ones are not kept, and match as unknown.
 const LABEL_BYTES_MAX: usize = 4096;
 
 /// The label in which the API server repeats the name of a Namespace.
@@ -64,11 +64,11 @@ impl PolicyMatch {
     }
 }
 
-/// The labels of a pod as `key=value,…`, which takes a fraction of the memory of a map.
+/// The labels of a pod or a Namespace as `key=value,…`, which takes a fraction of the memory of a map.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct PodLabels(Option<Arc<str>>);
+pub struct CompactLabels(Option<Arc<str>>);
 
-impl PodLabels {
+impl CompactLabels {
     pub(crate) const UNKNOWN: Self = Self(None);
 
     /// Stores the labels, unless they exceed the size limit.
@@ -84,7 +84,15 @@ impl PodLabels {
         Self(Some(text.into()))
     }
 
-    /// Returns whether the pod is known to have a label.
+    /// Stores the labels of a Namespace, unless it is too large to read.
+    pub fn of_namespace(metadata: &ObjectMeta) -> Self {
+        if bounds::is_outline(metadata) {
+            return Self::UNKNOWN;
+        }
+        Self::of(&metadata.labels.clone().unwrap_or_default())
+    }
+
+    /// Returns whether the object is known to have a label.
     pub fn contains(&self, key: &str, value: &str) -> bool {
         let mut pairs = self.0.as_deref().unwrap_or_default().split(',');
         pairs.any(|pair| pair.split_once('=') == Some((key, value)))
@@ -94,7 +102,7 @@ impl PodLabels {
     pub fn known(&self) -> KnownLabels<'_> {
         self.0
             .as_deref()
-            .map_or(KnownLabels::None, KnownLabels::Pod)
+            .map_or(KnownLabels::None, KnownLabels::Object)
     }
 }
 
@@ -104,8 +112,8 @@ pub enum KnownLabels<'a> {
     /// No label is known.
     #[default]
     None,
-    /// The text of [`PodLabels`].
-    Pod(&'a str),
+    /// The text of [`CompactLabels`].
+    Object(&'a str),
     /// The labels of a pod template, to which controllers may add others.
     Template(&'a BTreeMap<String, String>),
 }
@@ -115,6 +123,8 @@ pub enum KnownLabels<'a> {
 pub struct PolicyParty<'a> {
     /// A digest, since that is all that an identity tag says about another namespace.
     pub namespace: Option<NameDigest>,
+    /// The labels of that Namespace, as far as they are known.
+    pub namespace_labels: KnownLabels<'a>,
     /// The labels of its pods, as far as they are known.
     pub labels: KnownLabels<'a>,
     /// Its IP address, if that is known.
@@ -127,7 +137,7 @@ impl<'a> PolicyParty<'a> {
         Self {
             namespace: Some(namespace_digest(namespace)),
             labels,
-            address: None,
+            ..Self::default()
         }
     }
 }
@@ -159,6 +169,8 @@ pub struct PolicyFacts {
     pub namespace: String,
     /// Name of the policy.
     pub name: String,
+    /// A number that changes with its rules.
+    pub generation: i64,
     /// The pods to which the policy applies; `None` if even its selector is too large.
     pods: Option<Selector>,
     /// The rules of each type; `None` if the policy does not isolate in that direction.
@@ -244,10 +256,18 @@ impl PolicyFacts {
             uid: object.metadata.uid?.into(),
             namespace,
             name: object.metadata.name?,
+            generation: object.metadata.generation.unwrap_or_default(),
             pods,
             ingress: rules_if_listed(&types, "Ingress", ingress),
             egress: rules_if_listed(&types, "Egress", egress),
         })
+    }
+
+    /// Drops the ingress rules, which do not concern the policy's pods as callers.
+    pub fn reduce_to_egress(&mut self) {
+        if self.ingress.is_some() {
+            self.ingress = Some(vec![PolicyRule::unread()]);
+        }
     }
 
     /// Returns whether the policy may isolate `subject` by rules that were too large to read.
@@ -424,7 +444,7 @@ impl PolicyPeer {
         match self {
             Self::Everyone => PolicyMatch::Yes,
             Self::Pods { namespaces, pods } => namespaces
-                .matches_namespace(party.namespace)
+                .matches_namespace(party)
                 .min(pods.matches_pod(party.labels)),
             Self::Addresses(block) => block_matches(block, party.address),
             Self::Unread => PolicyMatch::Unknown,
@@ -455,21 +475,20 @@ impl PolicyPeer {
         namespaces.terms.contains(&by_name) && pods.terms.iter().any(|term| !term.is_negated)
     }
 
-    /// Returns whether a gateway that serves these namespaces recognizes all matching clients.
-    pub fn is_recognizable(&self, served: &[String]) -> bool {
+    /// Returns whether a gateway that watches the pods in `scope` recognizes all matching clients.
+    pub fn is_recognizable(&self, scope: &WatchScope) -> bool {
         let Self::Pods { namespaces, pods } = self else {
             return *self != Self::Unread;
         };
+        let WatchScope::Namespace(own) = scope else {
+            return true;
+        };
 
-        let is_by_name = namespaces
-            .terms
-            .iter()
-            .all(|term| term.key == NAMESPACE_NAME);
-        let is_served = namespaces.terms.iter().any(|term| term.allows_only(served));
-
-        // Labels are known only for the pods of served namespaces, and never for a Namespace.
-        let can_match_pods = pods.terms.is_empty() || is_served;
-        is_by_name && can_match_pods
+        // An identity tag tells the name of another namespace, but no labels.
+        let terms = &namespaces.terms;
+        let is_by_name = terms.iter().all(|term| term.key == NAMESPACE_NAME);
+        let is_own = terms.iter().any(|term| term.allows_only(own));
+        is_by_name && (pods.terms.is_empty() || is_own)
     }
 }
 
@@ -532,18 +551,21 @@ impl Selector {
     }
 
     fn matches_pod(&self, labels: KnownLabels<'_>) -> PolicyMatch {
-        let matches = self.terms.iter().map(|term| term.matches_pod(labels));
+        let matches = self.terms.iter().map(|term| term.matches(labels));
         matches.min().unwrap_or(PolicyMatch::Yes)
     }
 
-    fn matches_namespace(&self, namespace: Option<NameDigest>) -> PolicyMatch {
-        let Some(namespace) = namespace else {
+    fn matches_namespace(&self, party: PolicyParty<'_>) -> PolicyMatch {
+        let Some(namespace) = party.namespace else {
             return PolicyMatch::Unknown;
         };
-        let matches = self
-            .terms
-            .iter()
-            .map(|term| term.matches_namespace(namespace));
+        let matches = self.terms.iter().map(|term| {
+            if term.key == NAMESPACE_NAME {
+                term.matches_value(term.namespaces.contains(&namespace))
+            } else {
+                term.matches(party.namespace_labels)
+            }
+        });
         matches.min().unwrap_or(PolicyMatch::Yes)
     }
 }
@@ -568,12 +590,11 @@ impl Requirement {
         }
     }
 
-    fn allows_only(&self, values: &[String]) -> bool {
-        let is_list = !self.is_negated && !self.values.is_empty();
-        is_list && self.values.iter().all(|value| values.contains(value))
+    fn allows_only(&self, value: &str) -> bool {
+        !self.is_negated && self.values == [value]
     }
 
-    fn matches_pod(&self, labels: KnownLabels<'_>) -> PolicyMatch {
+    fn matches(&self, labels: KnownLabels<'_>) -> PolicyMatch {
         let key = self.key.as_str();
         let value = match labels {
             KnownLabels::None => return PolicyMatch::Unknown,
@@ -581,7 +602,7 @@ impl Requirement {
                 return PolicyMatch::Unknown;
             }
             KnownLabels::Template(labels) => labels.get(key).map(String::as_str),
-            KnownLabels::Pod(text) => text
+            KnownLabels::Object(text) => text
                 .split(',')
                 .find_map(|pair| pair.strip_prefix(key)?.strip_prefix('=')),
         };
@@ -590,13 +611,6 @@ impl Requirement {
             Some(value) => self.matches_value(self.values.iter().any(|listed| listed == value)),
             None => PolicyMatch::of(self.is_negated),
         }
-    }
-
-    fn matches_namespace(&self, namespace: NameDigest) -> PolicyMatch {
-        if self.key != NAMESPACE_NAME {
-            return PolicyMatch::Unknown;
-        }
-        self.matches_value(self.namespaces.contains(&namespace))
     }
 
     fn matches_value(&self, is_listed: bool) -> PolicyMatch {

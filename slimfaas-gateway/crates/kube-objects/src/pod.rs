@@ -17,7 +17,7 @@ use crate::bounds;
 use crate::failure::{PendingStep, evicted_at, pod_failure};
 use crate::kinds::REPLICA_SET_OWNERS;
 use crate::mesh;
-use crate::network_policy::PodLabels;
+use crate::network_policy::CompactLabels;
 use crate::object::{BARE_POD, NAME_MAX, PodOwner, Uid};
 use crate::pod_spec::resource_requests::PodRequests;
 use crate::pod_spec::serving::Serving;
@@ -42,7 +42,7 @@ pub struct PodFacts {
     /// The value of the annotation [`DELETION_COST`].
     pub deletion_cost: i32,
     /// The labels, by which NetworkPolicies select the pod.
-    pub labels: PodLabels,
+    pub labels: CompactLabels,
     /// Trust level by the pod's own labels and annotations.
     pub trust: Trust,
     /// The pod has the labels of a well-known ingress controller.
@@ -162,7 +162,7 @@ impl PodFacts {
     fn of_outline(object: &PodObject) -> Option<Self> {
         let spec = object.spec.clone().unwrap_or_default();
         Some(Self {
-            labels: PodLabels::UNKNOWN,
+            labels: CompactLabels::UNKNOWN,
             trust: Trust::Untrusted,
             is_ingress: false,
             requests: None,
@@ -202,7 +202,7 @@ impl PodFacts {
             owner,
             controller_hash: controller_hash(object),
             deletion_cost: deletion_cost(object),
-            labels: PodLabels::of(object.labels()),
+            labels: CompactLabels::of(object.labels()),
             trust: pod_trust(object.labels(), object.annotations()),
             is_ingress: is_ingress(object.labels()),
 

@@ -102,6 +102,11 @@ impl EventQueue {
         );
     }
 
+    /// Queues a warning that an object could not be stopped for sleep, or restored after it.
+    pub(crate) fn write_failed(&self, about: ObjectReference, text: &str) {
+        self.send_text(about, EventType::Warning, "NotScaled", text);
+    }
+
     /// Queues a warning that a function or a run needs its owner's attention; `text` is the
     /// explanation.
     pub(crate) fn attention(&self, about: ObjectReference, text: &str) {

@@ -51,7 +51,7 @@ pub(crate) mod pods;
 pub(crate) mod policies;
 pub(crate) mod records;
 pub(crate) mod remedies;
-mod replicas;
+pub(crate) mod replicas;
 mod reports;
 mod routable;
 mod services;
@@ -105,7 +105,7 @@ use self::meshes::Meshes;
 use self::namespaces::NamespaceIndex;
 use self::operators::OperatorIndex;
 use self::pods::PodIndex;
-use self::policies::NetworkPolicies;
+use self::policies::{NetworkPolicies, PolicyCaller};
 use self::records::{ReconcilerFindings, RecordIndex};
 use self::remedies::WakeRemedy;
 use self::replicas::FunctionReplicas;
@@ -734,6 +734,11 @@ impl Index {
         gateway: ThisGateway<'_>,
     ) -> Option<Caller> {
         callers::identified(self, workload, gateway)
+    }
+
+    /// Describes the pods of a workload that a node agent has named, if it has any.
+    pub(crate) fn policy_caller(&self, workload: &FunctionId) -> Option<PolicyCaller> {
+        callers::for_policies(self, workload)
     }
 
     /// Returns whether a pod or a Service of a restricted function or of a member has this address.

@@ -31,6 +31,8 @@ pub(crate) enum FactPurpose {
     Evaluation,
     /// The object identifies a caller, or decides the way of its calls.
     Caller,
+    /// The object is a NetworkPolicy, whose egress rules apply to the callers in its namespace.
+    Egress,
     /// The reduced facts of a pod that has an address. They are never dropped, or a tenant could
     /// hide its pods behind a flood. The capacity of the nodes bounds their number.
     Address,

@@ -13,9 +13,10 @@
 //!    Namespaces take `turns` at this.
 //! 4. `orchestrator` changes replicas, runs jobs and streams logs, when the gateway asks for it.
 //! 5. Three reconcilers write through a `write_queue`:
-//!    - `services` lets Services wake functions;
+//!    - `services` lets Services wake functions, once a `trial` shows that they could;
 //!    - `freezing` releases the resource requests of frozen pods;
-//!    - `sleep` keeps sleep reversible, by the records in the `record_store`.
+//!    - `sleep` keeps sleep reversible, by the records in the `record_store`. What it cannot
+//!      write is in `failed_writes`.
 //! 6. `status` grants the wishes of each namespace, and writes its status.
 //!
 //! `state` holds what these tasks share, and `gateways` elects their leader. [`offline`] and
@@ -24,6 +25,7 @@
 
 mod consent;
 mod events;
+mod failed_writes;
 mod first_lists;
 mod freezing;
 mod gateways;
@@ -42,6 +44,7 @@ mod sleep;
 mod slice_owner;
 mod state;
 mod status;
+mod trial;
 mod turns;
 mod uninstall_marker;
 mod worker;
@@ -57,3 +60,4 @@ pub use self::gateways::store_record::is_store_annotation;
 pub use self::jobs::object::RUN_ID;
 pub use self::sleep::restore;
 pub use self::state::{KubeOptions, KubeOrchestrator};
+pub use self::trial::{Connect, connect_by_tcp};

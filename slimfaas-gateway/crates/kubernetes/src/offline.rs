@@ -13,13 +13,15 @@ use slimfaas_kube_objects::destination_rule::SubsetRule;
 use slimfaas_kube_objects::extensions::ExtensionFacts;
 use slimfaas_kube_objects::ingress::IngressFacts;
 use slimfaas_kube_objects::mesh::MeshSettings;
-use slimfaas_kube_objects::network_policy::PolicyFacts;
+use slimfaas_kube_objects::network_policy::{CompactLabels, PolicyFacts};
 use slimfaas_kube_objects::object::{PodOwner, Uid};
+use slimfaas_kube_objects::plugin_policy::PluginPolicy;
 use slimfaas_kube_objects::services::ServiceFacts;
 use slimfaas_kube_objects::workload::Workload;
 use slimfaas_kube_objects::workload::claims::ClaimFacts;
 use slimfaas_kube_objects::workload::record::{NamespaceRecords, RECORDS};
 use slimfaas_model::function::{FunctionId, WorkloadKind};
+use slimfaas_model::plan::PolicyConflict;
 use slimfaas_model::problem::Problem;
 use slimfaas_model::spec::Dependency;
 use slimfaas_orchestrator::{Orchestrator, OrchestratorFuture, ScaleError, Scaling};
@@ -27,7 +29,7 @@ use slimfaas_registry::Registry;
 
 use crate::index::Index;
 pub use crate::index::gateways::PlanEnvironment;
-pub use crate::index::policies::PolicyGateway;
+pub use crate::index::policies::{PolicyCaller, PolicyGateway};
 pub use crate::index::remedies::WakeRemedy;
 use crate::jobs::object::definition;
 
@@ -53,6 +55,13 @@ impl OfflineIndex {
     /// Stores the annotations that the workloads of a namespace inherit.
     pub fn set_namespace(&mut self, name: &str, annotations: NamespaceAnnotations) {
         self.index.set_namespace(name, annotations);
+    }
+
+    /// Stores the labels by which policies select a Namespace.
+    pub fn set_namespace_labels(&mut self, name: &str, labels: CompactLabels) {
+        self.index
+            .policies
+            .put_namespace(&name.into(), name, labels);
     }
 
     /// Stores the settings by which the pods of a namespace join a service mesh.
@@ -95,6 +104,27 @@ impl OfflineIndex {
     /// Stores a NetworkPolicy of any namespace.
     pub fn add_policy(&mut self, policy: PolicyFacts) {
         self.index.policies.put(policy);
+    }
+
+    /// Stores a policy of a network plugin.
+    pub fn add_plugin_policy(&mut self, policy: PluginPolicy) {
+        self.index.policies.put_unread(policy);
+    }
+
+    /// Returns why a `caller` of a function could not wake it by these `ports` of its pods.
+    pub fn caller_conflict(
+        &self,
+        id: &FunctionId,
+        ports: &BTreeSet<u16>,
+        caller: &PolicyCaller,
+    ) -> Option<PolicyConflict> {
+        let Index {
+            policies,
+            workloads,
+            ..
+        } = &self.index;
+        let (_, conflict) = policies.first_cut_off(workloads, id, ports, &[caller])?;
+        Some(conflict)
     }
 
     /// Stores an object as a gateway's watch would. Ignores other kinds, and objects that cannot be

@@ -28,7 +28,7 @@ use slimfaas_orchestrator::{
 };
 use slimfaas_platform::clock;
 use slimfaas_platform::clock::Tick;
-use slimfaas_platform::metrics::{Instruments, KeyValue};
+use slimfaas_platform::metrics::{Instruments, KeyValue, function_labels};
 use slimfaas_registry::view::Function;
 use slimfaas_registry::{CallerIndex, IdentityIndex, PeerPod, PolicyQuery, PolicyVerdict};
 
@@ -175,6 +175,17 @@ impl Orchestrator for KubeOrchestrator {
                 "Memory left for Kubernetes objects. A namespace may grow until it has this much.",
                 |intake| intake.ledger().pool().free(),
             );
+
+        instruments.observe(Arc::clone(&self.failed_writes)).gauge(
+            "slimfaas_function_write_failing",
+            "1 while the API server rejects the scaling, the stop or the restore of a workload or \
+             a CronJob.",
+            |failures, series| {
+                for failure in failures.current().into_values() {
+                    series.observe(&function_labels(&failure.object), 1_u64);
+                }
+            },
+        );
 
         let failures = Arc::clone(&self.watch_failures);
         instruments.observe(failures).total(

@@ -4,20 +4,21 @@
 //! The leader also writes them, and lets the scaler stop the last pod only after a closing.
 //!
 //! This file gathers the inputs and executes. `decide` derives the status and the slices of one
-//! function, `own_nodes` reads the reports that its stop needs, and `ports` assigns its ports on
-//! the gateways.
+//! function, `own_nodes` reads the reports that its stop needs, `way_back` checks that its callers
+//! could wake it, and `ports` assigns its ports on the gateways.
 
 mod decide;
 mod own_nodes;
 mod ports;
+mod way_back;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::try_join_all;
+use futures::future::{BoxFuture, try_join_all};
 use futures::stream;
-use futures::stream::{BoxStream, StreamExt};
+use futures::stream::{BoxStream, FuturesUnordered, StreamExt};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
@@ -31,11 +32,15 @@ use slimfaas_kube_objects::services::slice;
 use slimfaas_kube_objects::services::slice::ServiceSlice;
 use slimfaas_kube_objects::watches;
 use slimfaas_kube_objects::watches::WatchNotice;
+use slimfaas_model::access::visibility::RelayedCaller;
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::plan::{AgentSupport, FunctionPlan, RoutePath, ScaleToZero};
+use slimfaas_model::plan::{
+    AgentSupport, Conflict, FunctionPlan, PolicyConflict, RoutePath, ScaleToZero,
+};
 use slimfaas_model::scaling::group::SleepAbility;
 use slimfaas_model::service::switch::{ClosingOutcome, SliceMode, SwitchInput};
 use slimfaas_model::service::{FunctionServices, StopBlocker};
+use slimfaas_model::share::Tally;
 use slimfaas_orchestrator::ScaleError;
 use slimfaas_platform::clock::{Instant, Tick};
 use slimfaas_platform::readiness::ReadinessBlocker;
@@ -46,12 +51,15 @@ use slimfaas_registry::view::Function;
 use self::decide::{PodSummary, SliceWrite, SwitchFacts, SwitchedFunction};
 use self::own_nodes::OwnNodes;
 use self::ports::PortPool;
+use self::way_back::{TrialDemand, TrialSubject};
 use crate::index::Index;
 use crate::index::addresses::FunctionAddresses;
 use crate::index::gateways::{GatewayEndpoints, gateway_endpoints};
+use crate::index::policies::TrialOutcomes;
 use crate::intake::{Charged, FactPurpose};
 use crate::slice_owner::SliceOwner;
 use crate::state::KubeOrchestrator;
+use crate::trial;
 use crate::turns::{TurnQueue, WorkerTurn};
 use crate::write_queue::{FinishedWrite, WriteQueue};
 
@@ -64,6 +72,10 @@ const REST_PERIOD: Duration = Duration::from_secs(2);
 const REWRITE_DELAY: Duration = Duration::from_secs(2);
 /// Maximum number of functions of one namespace whose slices are written at once.
 const WRITES_MAX: usize = 8;
+/// Maximum number of functions of one namespace whose pods are tried at once.
+const TRIALS_MAX: usize = 8;
+/// Maximum number of ports of one function that are tried.
+const TRIAL_PORTS_MAX: usize = 64;
 /// Maximum number of watch events that are applied together.
 const WATCH_BATCH_MAX: usize = 512;
 
@@ -87,6 +99,24 @@ impl Charged for SliceChange {
     }
 }
 
+struct FinishedTrial {
+    function: FunctionId,
+    subject: TrialSubject,
+    outcomes: TrialOutcomes,
+}
+
+/// Returns whether a trial connection that succeeds would end a conflict.
+fn may_end_by_trial(conflict: &Conflict) -> bool {
+    matches!(
+        conflict,
+        Conflict::NetworkPolicy(
+            PolicyConflict::BlocksGateway { .. }
+                | PolicyConflict::Unreachable { .. }
+                | PolicyConflict::OtherIpFamily(_)
+        )
+    )
+}
+
 struct SwitchWorker {
     kube: Arc<KubeOrchestrator>,
     /// The first list of slices is not complete.
@@ -107,6 +137,9 @@ struct SwitchWorker {
     /// Time at which all functions are due.
     next_resync: Instant,
     writes: WriteQueue<FunctionId, Vec<ServiceSlice>>,
+    trials: FuturesUnordered<BoxFuture<'static, FinishedTrial>>,
+    /// The number of those trials in each namespace.
+    trial_counts: Tally<Arc<str>, usize>,
 }
 
 /// Watches and writes the gateways' EndpointSlices until `end`. `readiness_blocker` is dropped once
@@ -141,6 +174,7 @@ pub(crate) async fn run(
             () = end.signaled() => return,
             Some(batch) = changes.next() => worker.observe(batch),
             Some(finished) = worker.writes.next_finished() => worker.finish_write(finished),
+            Some(finished) = worker.trials.next() => worker.finish_trial(finished),
             () = kube.switches.notified() => {}
             () = kube.registry.agents.handover_reported() => {}
             () = clock::until(Some(next_pass)) => {}
@@ -183,6 +217,8 @@ impl SwitchWorker {
             unknown: BTreeSet::new(),
             next_resync: clock::now() + REST_PERIOD,
             writes: WriteQueue::new(WRITES_MAX),
+            trials: FuturesUnordered::new(),
+            trial_counts: Tally::default(),
         }
     }
 
@@ -300,6 +336,18 @@ impl SwitchWorker {
         self.due.insert(id);
     }
 
+    fn finish_trial(&mut self, finished: FinishedTrial) {
+        let id = finished.function;
+        self.trial_counts.remove(&id.namespace, 1);
+
+        if let Some(state) = self.functions.get_mut(&id) {
+            state
+                .trial
+                .finish(&finished.subject, finished.outcomes, clock::now());
+            self.due.insert(id);
+        }
+    }
+
     async fn reconcile_due(&mut self) {
         self.refresh_environment();
         if self.kube.switches.take_namespaces_changed() {
@@ -395,6 +443,9 @@ impl SwitchWorker {
         let mut state = self.functions.remove(id).unwrap_or_default();
         // Each pass finds out anew whether ports are missing.
         self.kube.index_mut().gateways.clear_port_shortage(id);
+        if let Some(function) = &function {
+            self.follow_way_back(function, &mut state);
+        }
         let plan = match &function {
             Some(function) if state.has_current_plan => Some(FunctionPlan::clone(&function.plan)),
             _ => self.kube.index().plan(id),
@@ -409,7 +460,82 @@ impl SwitchWorker {
         // A function that no longer uses its Services is tracked until its slices are deleted.
         if uses_services || !state.slices.is_empty() {
             self.functions.insert(id.clone(), state);
+        } else {
+            self.kube.index_mut().policies.trials.remove(id);
         }
+    }
+
+    /// Notes the callers of a function, starts its trial if that is due, and gives the outcomes to
+    /// its plan.
+    fn follow_way_back(&mut self, function: &Function, state: &mut SwitchedFunction) {
+        let id = &function.id;
+        let now = clock::now();
+        let index = self.kube.index();
+
+        let reported = function.live.direct.reported_callers(&function.pods);
+        state
+            .callers
+            .update(reported, |caller| index.policy_caller(caller), now);
+
+        let ports = function.plan.traffic.relayed_ports.iter();
+        let subject = TrialSubject {
+            pod: index.replicas(id).trial_pod(state.trial.pod()),
+            ports: ports.copied().take(TRIAL_PORTS_MAX).collect(),
+            policies: index.policies.revision(&id.namespace),
+        };
+        let published = state.slices.values().flat_map(|slice| &slice.ports);
+        let published = published.filter_map(|port| port.pod_port);
+        let pod = subject.pod.as_ref();
+        let is_in_use = pod.is_some_and(|pod| function.live.direct.has_answered(&pod.name));
+        state.trial.observe(subject, published, now);
+        if is_in_use {
+            state.trial.note_use(now);
+        }
+
+        let is_known = index.policies.trials.get(id) == Some(state.trial.outcomes());
+        drop(index);
+        if !is_known {
+            let trials = &mut self.kube.index_mut().policies.trials;
+            trials.insert(id.clone(), state.trial.outcomes().clone());
+            state.has_current_plan = false;
+        }
+
+        if self.trial_counts.held(&id.namespace) < TRIALS_MAX
+            && let Some((subject, ports)) = state.trial.start(self.trial_demand(function), now)
+        {
+            self.start_trial(id, subject, ports);
+        }
+    }
+
+    fn trial_demand(&self, function: &Function) -> TrialDemand {
+        let sleep = function.plan.sleep;
+        let mut conflicts = function.plan.conflicts.iter();
+        let is_stopping = self.kube.switches.stop_id(&function.id).is_some();
+
+        if conflicts.any(may_end_by_trial) {
+            TrialDemand::UntilConnected
+        } else if !is_stopping && (sleep.freezes || sleep.scale_to_zero == ScaleToZero::Harmful) {
+            TrialDemand::Deferred
+        } else {
+            TrialDemand::Once
+        }
+    }
+
+    fn start_trial(&mut self, id: &FunctionId, subject: TrialSubject, ports: Vec<u16>) {
+        let Some(pod) = &subject.pod else {
+            return;
+        };
+        let outcomes = trial::run(self.kube.options.connect, pod.addresses, ports);
+        let function = id.clone();
+
+        self.trial_counts.add(Arc::clone(&id.namespace), 1);
+        self.trials.push(Box::pin(async move {
+            FinishedTrial {
+                function,
+                subject,
+                outcomes: outcomes.await,
+            }
+        }));
     }
 
     fn reconcile_existing(
@@ -503,7 +629,39 @@ impl SwitchWorker {
                 has_ready: function.replicas_requested > 0 && ready > 0,
                 uncounted: own_nodes.counted_until(Tick::of(now)).err(),
             },
+            way_back: self.find_obstacle_to_wake(function, plan, state),
         }
+    }
+
+    /// Returns the reason why a caller might be unable to wake a function after its stop.
+    fn find_obstacle_to_wake(
+        &self,
+        function: &Function,
+        plan: &FunctionPlan,
+        state: &SwitchedFunction,
+    ) -> Option<StopBlocker> {
+        let now = clock::now();
+        let index = self.kube.index();
+        let ports = &plan.traffic.relayed_ports;
+        let callers: Vec<_> = state.callers.iter().collect();
+        let cut_off = index
+            .policies
+            .first_cut_off(&index.workloads, &function.id, ports, &callers);
+        if let Some((caller, conflict)) = cut_off {
+            return Some(StopBlocker::CallerCutOff(caller.id.clone(), conflict));
+        }
+
+        let listed = &function.spec.relayed_callers;
+        let is_network = |entry: &RelayedCaller| matches!(entry, RelayedCaller::Network(_));
+        let lists_only_pods = !listed.is_empty() && !listed.iter().any(is_network);
+        if lists_only_pods && state.callers.has_outsider(now) {
+            return Some(StopBlocker::OutsiderUnlisted);
+        }
+
+        if state.trial.is_overdue(now) {
+            return Some(StopBlocker::TrialOverdue);
+        }
+        None
     }
 
     /// Gives each target of a function a port on the gateways. If some get none, returns the plan
@@ -544,7 +702,7 @@ impl SwitchWorker {
         state: &mut SwitchedFunction,
     ) {
         let now = Tick::of(clock::now());
-        let stop_id = self.answer_or_admit_stop(&function.id, services);
+        let stop_id = self.answer_or_admit_stop(&function.id, services, state);
 
         // Before the last pod stops, its own nodes must confirm that they redirect connections.
         // A missing confirmation only delays the stop, and is given as the reason if it times out.
@@ -591,9 +749,15 @@ impl SwitchWorker {
 
     /// Answers a stop request that needs no closing or cannot have one. Returns the id of the
     /// closing that remains to be carried out.
-    fn answer_or_admit_stop(&self, id: &FunctionId, services: &FunctionServices) -> Option<u64> {
+    fn answer_or_admit_stop(
+        &self,
+        id: &FunctionId,
+        services: &FunctionServices,
+        state: &SwitchedFunction,
+    ) -> Option<u64> {
+        // The scaler asks again, so a call during the trial still cancels the stop.
         let inbox = &self.kube.switches;
-        if services.stop_blocker.is_some() {
+        if services.stop_blocker.is_some() || state.trial.is_pending() {
             inbox.reply_to_stop(id, Err(ScaleError::CannotSwitchServices));
         } else if !services.is_switched() {
             inbox.reply_to_stop(id, Ok(()));

@@ -13,6 +13,7 @@ use k8s_openapi::api::core::v1::ObjectReference;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use slimfaas_config::namespace_label::NamespaceLabel;
 use slimfaas_config::namespace_policy::NamespacePolicy;
+use slimfaas_config::policy_kinds::PolicyKind;
 use slimfaas_config::url_template::UrlTemplates;
 use slimfaas_kube_objects::client;
 use slimfaas_kube_objects::client::{ApiClients, ConnectError, RequestError};
@@ -31,6 +32,7 @@ use tokio::sync::watch;
 use self::switch_inbox::SwitchInbox;
 use crate::consent::NamespaceConsent;
 use crate::events::EventQueue;
+use crate::failed_writes::FailedWrites;
 use crate::gateways::own_pod;
 use crate::gateways::own_pod::OwnPod;
 use crate::gateways::secrets::{GatewaySecret, SharedSecret};
@@ -40,6 +42,7 @@ use crate::index::pods::PodAddresses;
 use crate::intake::FactIntake;
 use crate::jobs::KubeJobs;
 use crate::record_store::RecordStore;
+use crate::trial::Connect;
 
 /// The Lease's name where the gateway is not run by a workload.
 const LEASE: &str = "slimfaas";
@@ -54,6 +57,11 @@ pub struct KubeOptions {
     pub namespace_policy: Option<NamespacePolicy>,
     /// Custom resources that can be functions or members.
     pub workload_kinds: Vec<CustomKind>,
+    /// Kinds of network policies that the gateway notices, and cannot read.
+    pub policy_kinds: &'static [PolicyKind],
+    /// Opens and closes a trial connection to a pod: [`connect_by_tcp`](crate::connect_by_tcp),
+    /// except in a simulation.
+    pub connect: Connect,
     /// Templates of the URLs at which a function's pod is reached.
     pub templates: UrlTemplates,
     /// Name of this gateway's pod.
@@ -99,6 +107,7 @@ pub struct KubeOrchestrator {
     /// Number of failed lists and watches of pods and built-in workloads.
     pub(crate) watch_failures: Arc<AtomicU64>,
     pub(crate) events: EventQueue,
+    pub(crate) failed_writes: Arc<FailedWrites>,
     pub(crate) jobs: KubeJobs,
     pub(crate) switches: SwitchInbox,
     pub(crate) records: Arc<RecordStore>,
@@ -162,6 +171,7 @@ impl KubeOrchestrator {
             permissions: MissingPermissions::default(),
             watch_failures: Arc::default(),
             events: EventQueue::default(),
+            failed_writes: Arc::default(),
             switches: SwitchInbox::default(),
             records: Arc::default(),
             status_writes: Arc::default(),

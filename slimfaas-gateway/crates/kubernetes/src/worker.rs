@@ -15,6 +15,7 @@ use futures::stream::{Stream, StreamExt};
 use kube::Api;
 use kube::runtime::watcher;
 use slimfaas_config::annotations::caller_name;
+use slimfaas_config::policy_kinds::ResourceScope;
 use slimfaas_kube_objects::client::{FORBIDDEN, RequestError};
 use slimfaas_kube_objects::extensions::ExtensionKind;
 use slimfaas_kube_objects::object::Uid;
@@ -58,6 +59,8 @@ struct KubeWorker {
     lists: FirstLists<WatchedKind>,
     /// The selected Namespaces that have been read, with the problems that were logged for each.
     namespaces: BTreeMap<Arc<str>, Vec<Problem>>,
+    /// The kinds of network policies that a gateway of one namespace may not list.
+    denied_policies: Vec<WatchedKind>,
     /// Keeps the gateway unready until the first functions are published.
     blocker: Option<ReadinessBlocker>,
     /// The mesh whose sidecar runs in this gateway's pod, which forbids the start.
@@ -253,6 +256,7 @@ impl KubeWorker {
             kube,
             lists,
             namespaces: BTreeMap::new(),
+            denied_policies: Vec::new(),
             blocker: Some(readiness_blocker),
             own_sidecar: None,
             uninstall_marker: None,
@@ -465,6 +469,7 @@ impl KubeWorker {
             Change::Pod(facts) => return unpublished.add(kube.index_mut().put_pod(*facts)),
             Change::SubsetRule(rule) => return kube.index_mut().put_subset_rule(*rule),
             Change::Policy(facts) => return kube.index_mut().policies.put(*facts),
+            Change::PluginPolicy(facts) => return kube.index_mut().policies.put_unread(*facts),
             Change::Records(records) => kube.index_mut().put_records(*records),
             Change::Wishes(wishes) => Vec::from_iter(kube.index_mut().put_wishes(*wishes)),
             Change::Claim(claim) => kube.index_mut().put_claim(*claim),
@@ -485,6 +490,17 @@ impl KubeWorker {
 
     fn apply_namespace(&mut self, facts: NamespaceFacts) {
         let namespace = facts.name;
+        self.kube
+            .index_mut()
+            .policies
+            .put_namespace(&facts.uid, &namespace, facts.labels);
+        let Some(settings) = facts.settings else {
+            if self.namespaces.contains_key(&namespace) {
+                self.remove_namespace(&facts.uid);
+            }
+            return;
+        };
+
         let former = self.namespaces.remove(&namespace);
         if former.is_none() {
             self.kube.intake.ledger().select(&namespace);
@@ -492,11 +508,11 @@ impl KubeWorker {
         }
 
         let logged = former.unwrap_or_default();
-        for problem in facts.problems.iter().filter(|new| !logged.contains(new)) {
+        for problem in settings.problems.iter().filter(|new| !logged.contains(new)) {
             tracing::warn!(%namespace, key = problem.key, "{}", problem.message);
         }
         self.namespaces
-            .insert(Arc::clone(&namespace), facts.problems);
+            .insert(Arc::clone(&namespace), settings.problems);
         self.kube
             .index_mut()
             .namespaces
@@ -506,12 +522,12 @@ impl KubeWorker {
         let affected = self
             .kube
             .index_mut()
-            .set_namespace_mesh(&namespace, facts.mesh);
+            .set_namespace_mesh(&namespace, settings.mesh);
         self.unpublished.functions.extend(affected);
         let affected = self
             .kube
             .index_mut()
-            .set_namespace(&namespace, facts.annotations);
+            .set_namespace(&namespace, settings.annotations);
         self.unpublished.functions.extend(affected);
 
         // A Namespace that is polled has no list.
@@ -560,12 +576,16 @@ impl KubeWorker {
         let functions = &mut self.unpublished.functions;
 
         match kind {
-            WatchedKind::Namespace => self.remove_namespace(uid),
+            WatchedKind::Namespace => {
+                kube.index_mut().policies.remove_namespace(uid);
+                self.remove_namespace(uid);
+            }
             WatchedKind::Workloads(_) => {
                 self.announced.remove(uid);
                 self.unpublished.add(kube.index_mut().remove_workload(uid));
             }
             WatchedKind::Policies => kube.index_mut().policies.remove(uid),
+            WatchedKind::PluginPolicies(_) => kube.index_mut().policies.remove_unread(uid),
             WatchedKind::Pods => self.unpublished.add(kube.index_mut().remove_pod(uid)),
             WatchedKind::Autoscalers => self
                 .unpublished
@@ -585,19 +605,33 @@ impl KubeWorker {
 
     fn list_completed(&mut self, kind: WatchedKind) {
         self.stop_awaiting(kind);
+        self.note_permitted(kind);
 
         let kube = &self.kube;
         match kind {
             WatchedKind::Namespace => kube.intake.start_watches(),
             WatchedKind::Services => kube.switches.set_services_denied(false),
-            WatchedKind::Policies => kube.index_mut().policies.note_listed(&kube.namespaces.own),
             _ => {}
+        }
+    }
+
+    /// Relays connections again once no kind of policies is denied any longer.
+    fn note_permitted(&mut self, kind: WatchedKind) {
+        if !self.denied_policies.contains(&kind) {
+            return;
+        }
+
+        self.denied_policies.retain(|denied| *denied != kind);
+        if self.denied_policies.is_empty() {
+            let namespace = &self.kube.namespaces.own;
+            self.kube.index_mut().policies.note_listed(namespace);
         }
     }
 
     fn watch_failed(&mut self, kind: WatchedKind, error: &watcher::Error) {
         // Most clusters have no Istio, and only some operators, which deserves no warning.
         if kind.is_optional() && is_unknown_kind(error) {
+            self.note_permitted(kind);
             return self.stop_awaiting(kind);
         }
         let is_denied = self.kube.report_watch_failure(kind.plural(), error);
@@ -635,8 +669,11 @@ impl KubeWorker {
 
         match kind {
             // A denied watch is followed by a list, so the last known policies stay until then.
-            WatchedKind::Policies => {
+            WatchedKind::Policies | WatchedKind::PluginPolicies(_) => {
                 if let watcher::Error::InitialListFailed(_) = error {
+                    if !self.denied_policies.contains(&kind) {
+                        self.denied_policies.push(kind);
+                    }
                     let namespace = &self.kube.namespaces.own;
                     self.kube.index_mut().policies.note_unlisted(namespace);
                     self.stop_awaiting(kind);
@@ -925,6 +962,13 @@ fn kinds_to_watch(options: &KubeOptions) -> Vec<WatchedKind> {
             WatchedKind::Ingresses,
             WatchedKind::DestinationRules,
         ]);
+    }
+    for kind in options.policy_kinds {
+        let is_visible =
+            kind.scope == ResourceScope::Namespaced || options.namespace_label.is_some();
+        if has_groups && is_visible {
+            kinds.push(WatchedKind::PluginPolicies(kind));
+        }
     }
     // Only a ClusterRole can grant these.
     if options.namespace_label.is_some() {

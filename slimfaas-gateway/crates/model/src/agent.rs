@@ -65,6 +65,9 @@ pub struct PodConnections {
     pub idle_ms: u64,
     /// The callers of [`Self::open`] as `namespace/workload`, or else the latest ones.
     pub callers: Vec<String>,
+    /// Further callers of the last minute, which [`Self::callers`] leaves out.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub other_callers: Vec<String>,
     /// The oldest use that is open, or else the latest one.
     pub example: Option<UseExample>,
     /// Names of the other members of the pod's group that are connected, or were in the last
@@ -76,6 +79,12 @@ pub struct PodConnections {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub by_caller: Vec<CallerActivity>,
 }
+
+/// The name in [`PodConnections::callers`] of a node's own processes.
+pub const NODE_CALLER: &str = "a process of a node";
+/// The name in [`PodConnections::callers`] of other clients that are no pods, such as those outside
+/// of the cluster.
+pub const UNIDENTIFIED_CALLER: &str = "an unidentified client";
 
 /// The use of a pod by one caller.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -4,12 +4,14 @@
 
 pub mod switch;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::function::FunctionId;
+use crate::plan::PolicyConflict;
 
 /// The destination of the connections to one port of the gateways.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -77,6 +79,21 @@ pub enum StopBlocker {
     /// The pod of this name may have connections.
     #[error("no agent counts the connections of pod {0}")]
     PodNotCounted(Arc<str>),
+    /// The network lets a workload call the pods, but not by way of the gateways.
+    #[error(
+        "its caller {0} could not wake it, because {1}; or ignore that caller with \
+         SlimFaas/NoWake: \"Caller:{0}\""
+    )]
+    CallerCutOff(FunctionId, PolicyConflict),
+    /// The gateways would relay only pods, and another client has connected.
+    #[error(
+        "a client that is no pod has called it, and could not wake it; add its network to \
+         SlimFaas/RelayedCallers of the Namespace"
+    )]
+    OutsiderUnlisted,
+    /// No trial connection has ended since the last change of the pod or its policies.
+    #[error("a gateway has yet to try a connection to its pod, under the latest network policies")]
+    TrialOverdue,
     /// The API server has not accepted the slices that begin the closing.
     #[error("its EndpointSlices were not updated in time")]
     ClosingNotWritten,
@@ -93,6 +110,15 @@ impl StopBlocker {
     pub fn awaits_agent(&self) -> bool {
         matches!(self, Self::NoAgents | Self::AgentSilent(_))
     }
+}
+
+/// The callers of a function's pods, as the node agents report them.
+#[derive(Debug, Default)]
+pub struct ReportedCallers {
+    /// The workloads, by their names as callers.
+    pub workloads: BTreeSet<FunctionId>,
+    /// One of the callers is no pod.
+    pub has_outsider: bool,
 }
 
 /// The Services of a function that has asked for them to wake it.

@@ -32,6 +32,17 @@ pub struct PolicyQuery<'a> {
     pub function: &'a FunctionId,
     /// The TCP port of its pods.
     pub port: u16,
+    /// The address that the client has called.
+    pub entrance: Entrance,
+}
+
+/// The kind of address by which a client has reached the gateway.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Entrance {
+    /// A route of the gateway, which the function's owner has asked for.
+    Route,
+    /// A Service that leads straight to the pods while they are awake.
+    Service,
 }
 
 /// The answer of NetworkPolicies to one client.

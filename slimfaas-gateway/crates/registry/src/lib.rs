@@ -45,7 +45,9 @@ pub mod waits;
 pub mod wake;
 pub mod wake_timer;
 
-pub use caller::{CallerIndex, IdentityIndex, PeerPod, PolicyOutcome, PolicyQuery, PolicyVerdict};
+pub use caller::{
+    CallerIndex, Entrance, IdentityIndex, PeerPod, PolicyOutcome, PolicyQuery, PolicyVerdict,
+};
 pub use entry::FunctionReport;
 pub use reachability::UrlFailure;
 pub use registry::Registry;

@@ -66,6 +66,8 @@ fn kube_options(config: &Config, memory_limit: Option<u64>) -> Result<KubeOption
         namespace_label: config.namespace_label.clone(),
         namespace_policy: config.namespace_policy.clone(),
         workload_kinds: config.workload_kinds.clone(),
+        policy_kinds: config.policy_kinds.clone().leak(),
+        connect: slimfaas_kubernetes::connect_by_tcp,
         templates: config.url_templates()?,
         pod_name: config.pod_name.clone(),
         peer_port: config.peer.port,

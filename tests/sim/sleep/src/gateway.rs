@@ -188,6 +188,8 @@ fn options(config: &Config, ordinal: usize) -> KubeOptions {
         namespace_label: config.namespace_label.clone(),
         namespace_policy: config.namespace_policy.clone(),
         workload_kinds: config.workload_kinds.clone(),
+        policy_kinds: &[],
+        connect: |_| Box::pin(std::future::ready(Ok(()))),
         templates: config.url_templates().expect("the defaults are valid"),
         pod_name: format!("{GATEWAYS}-{ordinal}"),
         peer_port: config.peer.port,

@@ -33,11 +33,11 @@ pub(super) const LIMITS: [(&str, LimitSetup); 5] = [
         ]);
         patch_service(app, &json!({"spec": {"ports": ports}}))
     }),
-    ("keeps the gateways from port", |app| {
+    ("keeps callers from the gateways", |app| {
         let policy = json!({
             "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy",
             "metadata": {"name": "closed"},
-            "spec": {"podSelector": {}, "ingress": [{"from": [{"podSelector": {}}]}]},
+            "spec": {"podSelector": {}, "policyTypes": ["Egress"], "egress": [{"to": [{"podSelector": {}}]}]},
         });
         app.fixture.apply(&policy.to_string())
     }),

@@ -30,8 +30,9 @@ add replicas, up to `restoreLimits`:
   - PATCH apps/deployments/web/scale: {spec: {replicas: 10}}
   - PATCH apps/statefulsets/db/scale: {spec: {replicas: 3}}
 
-create Events with the reason `RestoreLimited`:
+create Events with the reason `RestoreLimited` or `NotScaled`:
   - POST events.k8s.io/events/scaled: {reason: RestoreLimited}
+  - POST events.k8s.io/events/scaled: {reason: NotScaled}
 
 resume a CronJob or an operator's resource that a gateway has stopped:
   - PATCH batch/cronjobs/asleep: {spec: {suspend: false}}

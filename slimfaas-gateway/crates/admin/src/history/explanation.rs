@@ -58,6 +58,14 @@ impl History {
             );
         }
 
+        // A group shows that once for all its members.
+        if let Some(failure) = &function.workload.failed_write
+            && function.spec.group.is_none()
+        {
+            explanation.state = FunctionState::Attention;
+            explanation.text = format!("{failure} {}", explanation.text);
+        }
+
         if function.live.protection.is_unprotected() {
             let warning = "The guard of its pods is missing or unconfirmed.";
             explanation.state = FunctionState::Attention;

@@ -44,6 +44,8 @@ struct GroupOutlook {
     still_up: Vec<String>,
     /// The members that take long to start, without failing.
     slow_members: Vec<String>,
+    /// A sentence about a stop or a restore that has failed.
+    failed_write: Option<Arc<str>>,
     awaits_turn: bool,
     is_sleep_requested: bool,
     is_being_restored: bool,
@@ -209,7 +211,8 @@ fn member_overview(member: &Function, explanation: &Explanation) -> MemberOvervi
 }
 
 fn state(phase: GroupPhase, members: &[MemberOverview], outlook: &GroupOutlook) -> FunctionState {
-    if members.iter().any(|member| member.failing) || !outlook.slow_members.is_empty() {
+    let has_failing_member = members.iter().any(|member| member.failing);
+    if has_failing_member || !outlook.slow_members.is_empty() || outlook.failed_write.is_some() {
         return FunctionState::Attention;
     }
     match phase {
@@ -324,6 +327,9 @@ fn outlook(members: &[Arc<Function>], explanations: &[Explanation]) -> GroupOutl
         ability: decision.ability,
         still_up: still_up(members, explanations),
         slow_members: slow_members(members, explanations),
+        failed_write: members
+            .iter()
+            .find_map(|member| member.workload.failed_write.clone()),
         awaits_turn: members
             .iter()
             .any(|member| member.live.planned().reason == Reason::AwaitsTurn),
@@ -358,8 +364,16 @@ fn still_up(members: &[Arc<Function>], explanations: &[Explanation]) -> Vec<Stri
     names
 }
 
-/// Explains the phase of a group, and names the members that differ from it.
 fn describe(group: &GroupOverview, outlook: &GroupOutlook) -> String {
+    let state = describe_state(group, outlook);
+    match &outlook.failed_write {
+        Some(failure) => format!("{failure} {state}"),
+        None => state,
+    }
+}
+
+/// Explains the phase of a group, and names the members that differ from it.
+fn describe_state(group: &GroupOverview, outlook: &GroupOutlook) -> String {
     let is_paused = |pause| {
         group
             .members

@@ -52,10 +52,7 @@ pub(super) fn diagnose(symptom: &Symptom, evidence: &FailureEvidence) -> LikelyC
         Symptom::ClientNotReady => LikelyCause::PodStart,
         Symptom::NoReadyPod => start_cause(evidence).unwrap_or(LikelyCause::PodStart),
         Symptom::Call { path, failure, .. } => call_cause(*path, failure, evidence),
-        Symptom::NotScaledDown | Symptom::ServiceNotSwitched if evidence.blames_agent() => {
-            LikelyCause::AgentSilent
-        }
-        Symptom::NotScaledDown | Symptom::ServiceNotSwitched => LikelyCause::GatewayWrites,
+        Symptom::NotScaledDown | Symptom::ServiceNotSwitched => obstacle_cause(evidence),
         Symptom::PodRemains => LikelyCause::PodStop,
         Symptom::NoIngressAddress => LikelyCause::IngressSetup,
         Symptom::DataLost => LikelyCause::Volume,
@@ -105,13 +102,18 @@ fn start_cause(evidence: &FailureEvidence) -> Option<LikelyCause> {
     }
 }
 
-impl FailureEvidence {
-    /// The status API has the obstacle to a stop only as text.
-    fn blames_agent(&self) -> bool {
-        self.gateway_reason
-            .as_ref()
-            .is_some_and(|reason| reason.contains(" agent"))
-    }
+/// Returns the reason why the gateway keeps a workload up. The status API has it only as text.
+fn obstacle_cause(evidence: &FailureEvidence) -> LikelyCause {
+    const CAUSES: [(&str, LikelyCause); 4] = [
+        ("could not connect to port", LikelyCause::GatewayToPod),
+        ("keeps the gateways from port", LikelyCause::GatewayToPod),
+        ("keeps callers from the gateways", LikelyCause::ServicePorts),
+        (" agent", LikelyCause::AgentSilent),
+    ];
+
+    let reason = evidence.gateway_reason.as_deref().unwrap_or_default();
+    let found = CAUSES.into_iter().find(|(words, _)| reason.contains(words));
+    found.map_or(LikelyCause::GatewayWrites, |(_, cause)| cause)
 }
 
 impl LikelyCause {
@@ -128,7 +130,7 @@ impl LikelyCause {
             Self::DnsDuringSleep => "The cluster's DNS has no record for a sleeping workload.",
             Self::PodNetwork => "The network blocks connections between the test's pods.",
             Self::GatewayPort => "Pods cannot connect to the gateway's Service.",
-            Self::GatewayToPod => "The gateway cannot connect to the pod that it has started.",
+            Self::GatewayToPod => "The gateway cannot connect to the test's pod.",
             Self::ServicePorts => "The gateway's ports for sleeping Services are blocked.",
             Self::NamespaceNotServed => {
                 "The gateway does not serve the test's namespace, or rejects the token."

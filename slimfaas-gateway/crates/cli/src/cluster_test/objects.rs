@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::{Value, json};
-use slimfaas_config::annotations::GROUP;
+use slimfaas_config::annotations::{GROUP, RELAYED_CALLERS};
 use slimfaas_config::namespace_label::NamespaceLabel;
 use slimfaas_kube_objects::namespaces::effective_labels;
 
@@ -21,6 +21,10 @@ const ONE_DAY: &str = "86400";
 
 /// The user and the group of the gateway's image.
 const NONROOT: u32 = 65532;
+
+/// Without a list, nothing would sleep under a cluster-wide policy of a network plugin. The test
+/// does not know the ingress controller, and its servers hold nothing to protect.
+const ALL_CALLERS: &str = "0.0.0.0/0, ::/0";
 
 const GROUP_NAME: &str = "test";
 const VOLUME_PATH: &str = "/data";
@@ -45,6 +49,7 @@ pub(super) fn namespaces(plan: &TestPlan, environment: &TestEnvironment) -> Vec<
 
         let mut namespace = object("v1", "Namespace", &workload.namespace, json!({}));
         namespace["metadata"]["labels"] = labels;
+        namespace["metadata"]["annotations"] = json!({RELAYED_CALLERS: ALL_CALLERS});
         namespaces.insert(&workload.namespace, namespace);
     }
     namespaces.into_values().collect()

@@ -4,6 +4,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
 use slimfaas_kube_objects::decode::Decode;
+use slimfaas_model::plan::PolicyConflict;
 use slimfaas_model::service::StopBlocker;
 
 use super::diagnosis::{FailureEvidence, LikelyCause, diagnose};
@@ -241,6 +242,37 @@ fn recognizes_the_gateways_reasons_to_stay_up() {
     ] {
         let evidence = FailureEvidence {
             gateway_reason: Some(blocker.to_string()),
+            ..FailureEvidence::default()
+        };
+        assert_eq!(diagnose(&Symptom::NotScaledDown, &evidence), expected);
+    }
+}
+
+#[test]
+fn recognizes_a_blocked_way_through_the_gateways() {
+    let unreachable = PolicyConflict::Unreachable {
+        port: 80,
+        namespace: "slimfaas".to_owned(),
+        suspect: None,
+    };
+    let blocks_gateway = PolicyConflict::BlocksGateway {
+        policy: "app/deny".to_owned(),
+        namespace: "slimfaas".to_owned(),
+        port: 80,
+        is_between_replicas: false,
+    };
+    let blocks_callers = PolicyConflict::BlocksCallers {
+        policy: "clients/deny".to_owned(),
+        ports: "20000-21999".to_owned(),
+    };
+
+    for (conflict, expected) in [
+        (unreachable, LikelyCause::GatewayToPod),
+        (blocks_gateway, LikelyCause::GatewayToPod),
+        (blocks_callers, LikelyCause::ServicePorts),
+    ] {
+        let evidence = FailureEvidence {
+            gateway_reason: Some(conflict.to_string()),
             ..FailureEvidence::default()
         };
         assert_eq!(diagnose(&Symptom::NotScaledDown, &evidence), expected);

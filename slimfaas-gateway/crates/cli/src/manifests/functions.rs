@@ -9,7 +9,6 @@ use slimfaas_config::url_template::UrlTemplates;
 use slimfaas_config::{Config, annotations};
 use slimfaas_kube_objects::bounds::is_outline;
 use slimfaas_kube_objects::extensions::{ExtensionFacts, ExtensionKind};
-use slimfaas_kube_objects::network_policy::PolicyFacts;
 use slimfaas_kube_objects::object::PodOwner;
 use slimfaas_kube_objects::pod_spec::data;
 use slimfaas_kube_objects::services::ServiceFacts;
@@ -31,7 +30,7 @@ use super::inventory::Inventory;
 use super::manifest::{
     creates_pods, is_function, is_scalable, kind, name, namespace, template, text, title, typed,
 };
-use super::network_policies::{self, policy_gateway};
+use super::network_policies;
 use super::relays;
 
 /// The namespaced kinds that `check` reads and the gateways watch, besides workloads.
@@ -163,16 +162,9 @@ impl<'a> SimulatedGateway<'a> {
         {
             index.set_oversized(namespace, &title(object));
         }
-        for object in inventory.of_kind("NetworkPolicy") {
-            if let Some(policy) = typed(object).and_then(PolicyFacts::of) {
-                index.add_policy(policy);
-            }
-        }
+        network_policies::add_to_index(inventory, namespace, &mut index);
         for extension in extensions {
             index.add_extension(extension.clone());
-        }
-        if let Some(gateway) = policy_gateway(inventory, namespace) {
-            index.set_gateway(gateway);
         }
 
         let host_rules = config.map(Config::host_rules).unwrap_or_default();

@@ -3,29 +3,98 @@
 //! Each policy that blocks a wake gets a supplement with the same `podSelector`, and only with
 //! directions that the policy isolates. A supplement therefore isolates nothing that was open. Its
 //! only peer is the gateways, which enforce the other policies on the connections that they forward.
+//! A policy of another namespace gets one if it lets its pods call a function, but not the gateways.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use k8s_openapi::api::core::v1::Namespace;
 use serde_json::{Value, json};
+use slimfaas_config::policy_kinds::{self, PolicyKind};
+use slimfaas_kube_objects::namespaces::{NamespaceSelection, WatchScope};
 use slimfaas_kube_objects::network_policy::{
-    KnownLabels, PodLabels, PolicyFacts, PolicyMatch, PolicyParty, PolicyType,
+    CompactLabels, KnownLabels, PolicyFacts, PolicyMatch, PolicyParty, PolicyType,
 };
-use slimfaas_kubernetes::offline::{OfflineIndex, PolicyGateway};
+use slimfaas_kube_objects::plugin_policy::PluginPolicy;
+use slimfaas_kubernetes::offline::{OfflineIndex, PolicyCaller, PolicyGateway};
+use slimfaas_model::function::FunctionId;
 use slimfaas_model::plan::{Conflict, PolicyConflict};
 use slimfaas_registry::Registry;
 
 use super::finding::{Finding, Severity};
 use super::inventory::Inventory;
-use super::manifest::{is_function, kind, name, namespace, pod_labels, typed};
+use super::manifest::{creates_pods, is_function, kind, name, namespace, pod_labels, text, typed};
+
+/// The default of the chart's value `services.policyKinds`.
+const CHART_POLICY_KINDS: &str = "\
+    cilium.io/v2/CiliumNetworkPolicy/ciliumnetworkpolicies/Namespaced,\
+    cilium.io/v2/CiliumClusterwideNetworkPolicy/ciliumclusterwidenetworkpolicies/Cluster,\
+    crd.projectcalico.org/v1/NetworkPolicy/networkpolicies/Namespaced,\
+    crd.projectcalico.org/v1/GlobalNetworkPolicy/globalnetworkpolicies/Cluster,\
+    policy.networking.k8s.io/v1alpha1/AdminNetworkPolicy/adminnetworkpolicies/Cluster,\
+    policy.networking.k8s.io/v1alpha1/BaselineAdminNetworkPolicy/baselineadminnetworkpolicies/Cluster,\
+    policy.networking.k8s.io/v1alpha2/ClusterNetworkPolicy/clusternetworkpolicies/Cluster";
 
 /// The rules that one policy lacks.
 struct PolicySupplement<'a> {
+    /// The end of the supplement's name. A policy may get one for each of two purposes.
+    suffix: &'static str,
     policy: &'a Value,
     facts: PolicyFacts,
     /// The ports of the selected pods that the gateways must reach.
     ingress_ports: BTreeSet<u16>,
     /// The selected pods must reach the gateways' ports for Services.
     needs_egress: bool,
+}
+
+/// Stores the policies that concern a namespace, and describes its gateway to them.
+pub(super) fn add_to_index(inventory: &Inventory, namespace: &str, index: &mut OfflineIndex) {
+    for object in standard_policies(inventory) {
+        if let Some(policy) = typed(object).and_then(PolicyFacts::of) {
+            index.add_policy(policy);
+        }
+    }
+
+    for object in inventory.of_kind("Namespace") {
+        if let Some(Namespace { metadata, .. }) = typed(object) {
+            index.set_namespace_labels(name(object), CompactLabels::of_namespace(&metadata));
+        }
+    }
+
+    let kinds = match inventory.gateway_for(namespace) {
+        Some(gateway) => gateway.config.policy_kinds.clone(),
+        None => chart_policy_kinds(),
+    };
+    for policy_kind in &kinds {
+        let objects = inventory.objects.iter();
+        let objects = objects.filter(|object| is_of_kind(object, policy_kind));
+        for object in objects.filter_map(typed) {
+            if let Some(policy) = PluginPolicy::of(policy_kind, object) {
+                index.add_plugin_policy(policy);
+            }
+        }
+    }
+
+    if let Some(gateway) = policy_gateway(inventory, namespace) {
+        index.set_gateway(gateway);
+    }
+}
+
+pub(super) fn chart_policy_kinds() -> Vec<PolicyKind> {
+    policy_kinds::parse(CHART_POLICY_KINDS).expect("the default is valid")
+}
+
+/// Calico's manifests name the group `projectcalico.org`, and are stored in its subdomain `crd`.
+fn is_of_kind(object: &Value, policy_kind: &PolicyKind) -> bool {
+    let group = group_of(object);
+    kind(object) == policy_kind.kind
+        && (group == policy_kind.group || Some(group) == policy_kind.group.strip_prefix("crd."))
+}
+
+fn group_of(object: &Value) -> &str {
+    let (group, _) = text(&object["apiVersion"])
+        .split_once('/')
+        .unwrap_or_default();
+    group
 }
 
 /// Adds a note with each policy that the namespace needs. Also adds these policies to `index`, and
@@ -42,7 +111,7 @@ pub(super) fn examine(
     };
     let peer = gateway_peer(inventory, namespace, &gateway);
     let mut supplements: Vec<_> = policies_in(inventory, namespace)
-        .filter_map(|policy| PolicySupplement::new(policy, &gateway))
+        .filter_map(|policy| PolicySupplement::new(policy, "slimfaas-wake", &gateway))
         .collect();
 
     // A plan names only its first conflict, so each new rule may reveal another one.
@@ -57,12 +126,55 @@ pub(super) fn examine(
         index.publish(registry);
     }
 
-    for supplement in &supplements {
+    let of_callers = supplements_of_callers(inventory, namespace, &gateway, index, registry);
+    for supplement in supplements.iter().chain(&of_callers) {
         if let Some(manifest) = supplement.manifest(&gateway, &peer) {
             let message = format!("{}\n{manifest}", supplement.advice(inventory));
             findings.push(Finding::new(Severity::Note, supplement.policy, message));
         }
     }
+}
+
+/// Returns the supplements for the policies of other namespaces, whose pods may call the functions
+/// of `target`.
+fn supplements_of_callers<'a>(
+    inventory: &'a Inventory,
+    target: &str,
+    gateway: &PolicyGateway,
+    index: &OfflineIndex,
+    registry: &Registry,
+) -> Vec<PolicySupplement<'a>> {
+    let mut supplements: Vec<_> = standard_policies(inventory)
+        .filter(|policy| namespace(policy) != target)
+        .filter_map(|policy| PolicySupplement::new(policy, "slimfaas-call", gateway))
+        .filter(|supplement| supplement.facts.restricts_egress())
+        .collect();
+    let namespaces: BTreeSet<_> = supplements
+        .iter()
+        .map(|supplement| namespace(supplement.policy))
+        .collect();
+
+    let view = registry.view();
+    let objects = namespaces
+        .iter()
+        .flat_map(|name| inventory.in_namespace(name));
+    for object in objects.filter(|object| creates_pods(object)) {
+        let caller = PolicyCaller {
+            id: FunctionId::new(namespace(object), name(object)),
+            labels: CompactLabels::of(&pod_labels(object)),
+            address: None,
+        };
+
+        for function in view.iter() {
+            let ports = &function.plan.traffic.relayed_ports;
+            if let Some(conflict) = index.caller_conflict(&function.id, ports, &caller) {
+                for supplement in &mut supplements {
+                    supplement.add_rule(&conflict);
+                }
+            }
+        }
+    }
+    supplements
 }
 
 /// Adds a rule for each conflict of the current plans, and returns whether any rule is new.
@@ -82,7 +194,7 @@ fn add_missing_rules(supplements: &mut [PolicySupplement<'_>], registry: &Regist
 impl<'a> PolicySupplement<'a> {
     /// Returns `None` for a policy that is too large to evaluate, or that selects the gateways,
     /// whose conflicts have the opposite directions.
-    fn new(policy: &'a Value, gateway: &PolicyGateway) -> Option<Self> {
+    fn new(policy: &'a Value, suffix: &'static str, gateway: &PolicyGateway) -> Option<Self> {
         let facts = PolicyFacts::of(typed(policy)?)?;
 
         let gateways = PolicyParty::pods(&gateway.namespace, gateway.labels.known());
@@ -95,6 +207,7 @@ impl<'a> PolicySupplement<'a> {
         }
 
         Some(Self {
+            suffix,
             policy,
             facts,
             ingress_ports: BTreeSet::new(),
@@ -146,13 +259,14 @@ impl<'a> PolicySupplement<'a> {
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
-  name: {name}-slimfaas-wake
+  name: {name}-{suffix}
   namespace: {namespace}
 spec:
   podSelector: {pods}
   policyTypes: [{types}]
 {rules}",
             name = self.facts.name,
+            suffix = self.suffix,
             namespace = json!(self.facts.namespace),
             types = types.join(", "),
         ))
@@ -201,9 +315,14 @@ fn as_applied(inventory: &Inventory, manifest: &str) -> Option<PolicyFacts> {
     PolicyFacts::of(typed(&policy)?)
 }
 
-fn policies_in<'a>(inventory: &'a Inventory, namespace: &str) -> impl Iterator<Item = &'a Value> {
-    let objects = inventory.in_namespace(namespace);
-    objects.filter(|object| kind(object) == "NetworkPolicy")
+/// Returns the NetworkPolicies of Kubernetes. Calico has a kind of the same name.
+fn standard_policies(inventory: &Inventory) -> impl Iterator<Item = &Value> {
+    let policies = inventory.of_kind("NetworkPolicy");
+    policies.filter(|policy| group_of(policy) == "networking.k8s.io")
+}
+
+fn policies_in<'a>(inventory: &'a Inventory, name: &str) -> impl Iterator<Item = &'a Value> {
+    standard_policies(inventory).filter(move |policy| namespace(policy) == name)
 }
 
 /// Returns the entry of `from` or `to` that selects the gateways of a namespace, as indented YAML.
@@ -223,20 +342,20 @@ fn chart_labels() -> BTreeMap<String, String> {
 
 /// Describes the gateway of a namespace, or returns `None` if it serves no Services. Without one in
 /// the inventory, assumes the chart's defaults and the namespace `slimfaas`.
-pub(super) fn policy_gateway(inventory: &Inventory, namespace: &str) -> Option<PolicyGateway> {
+fn policy_gateway(inventory: &Inventory, namespace: &str) -> Option<PolicyGateway> {
     let Some(gateway) = inventory.gateway_for(namespace) else {
         return Some(PolicyGateway {
             namespace: "slimfaas".to_owned(),
-            labels: PodLabels::of(&chart_labels()),
+            labels: CompactLabels::of(&chart_labels()),
             ports: 20000..=21999,
-            served: vec!["slimfaas".to_owned(), namespace.to_owned()],
+            scope: WatchScope::Cluster,
         });
     };
 
     Some(PolicyGateway {
         namespace: gateway.config.namespace.clone(),
-        labels: PodLabels::of(&pod_labels(&gateway.object)),
+        labels: CompactLabels::of(&pod_labels(&gateway.object)),
         ports: gateway.config.service_ports.clone()?,
-        served: gateway.namespaces().map(str::to_owned).collect(),
+        scope: NamespaceSelection::of(&gateway.config).scope(),
     })
 }

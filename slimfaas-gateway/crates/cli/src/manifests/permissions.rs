@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 use slimfaas_config::jobs;
+use slimfaas_config::policy_kinds::ResourceScope;
 use slimfaas_kube_objects::extensions::ExtensionKind;
 use slimfaas_kube_objects::installation::Installation;
 use slimfaas_kube_objects::kinds::{KINDS, KindInfo};
@@ -167,6 +168,19 @@ fn rules_in(namespace: &str, gateway: &Gateway) -> Vec<Rule> {
             Rule::new("batch", "cronjobs/status", "patch"),
             Rule::new(CORE_GROUP, "namespaces", "get"),
         ]);
+    }
+    for kind in &config.policy_kinds {
+        let is_watched = match kind.scope {
+            ResourceScope::Namespaced => true,
+            ResourceScope::Cluster => config.namespace_label.is_some() && is_gateway_namespace,
+        };
+        if is_watched && config.service_ports.is_some() {
+            rules.push(Rule::new(
+                kind.group.clone().leak(),
+                &kind.plural,
+                "list watch",
+            ));
+        }
     }
     // The RoleBinding owns the EndpointSlices. A namespace that has joined by a label has none.
     if config.service_ports.is_some() && is_gateway_namespace {

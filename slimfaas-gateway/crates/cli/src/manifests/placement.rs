@@ -57,6 +57,8 @@ enum Misplacement {
     Misspelled(String, &'static str),
     #[error("SlimFaas/DryRun is ignored here, so the workload may stop; move it to the Namespace")]
     DryRunOfWorkload,
+    #[error("SlimFaas/RelayedCallers is ignored here; move it to the Namespace")]
+    RelayedCallersOfWorkload,
     #[error("{0} is ignored here; move it to spec.template.metadata.annotations")]
     OnWorkload(String),
     #[error("{0} has no effect; add SlimFaas/Function: \"true\" in exactly this spelling")]
@@ -332,6 +334,9 @@ fn check_workload(
     if pod_annotations.contains_key(annotations::DRY_RUN) {
         return Err(Misplacement::DryRunOfWorkload);
     }
+    if pod_annotations.contains_key(annotations::RELAYED_CALLERS) {
+        return Err(Misplacement::RelayedCallersOfWorkload);
+    }
 
     let mut workload_keys = slimfaas_annotations(object)
         .into_keys()
@@ -375,7 +380,8 @@ fn check_namespace(inventory: &Inventory, object: &Value) -> Result<(), Misplace
         if !annotations::INHERITED.contains(&key.as_str()) {
             return Err(Misplacement::NotInherited(key.clone()));
         }
-        if key != annotations::DRY_RUN && inventory.group_of(name(object)).is_none() {
+        let needs_group = !annotations::NAMESPACE_ONLY.contains(&key.as_str());
+        if needs_group && inventory.group_of(name(object)).is_none() {
             return Err(Misplacement::NamespaceWithoutGroup(key.clone()));
         }
     }

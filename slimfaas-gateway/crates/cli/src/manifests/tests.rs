@@ -337,6 +337,65 @@ fn the_printed_policy_names_the_functions_whose_routes_it_opens() {
 }
 
 #[test]
+fn prints_a_policy_for_a_caller_that_may_reach_only_the_application() {
+    let mut objects = closed_application(json!({"ingress": [{}]}));
+    for object in &mut objects {
+        object["metadata"]["namespace"] = json!("shop");
+    }
+    let peer =
+        json!({"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "shop"}}});
+    let egress = json!({"podSelector": {}, "egress": [{"to": [peer]}]});
+    for mut caller in [
+        deployment("report", "run"),
+        object("networking.k8s.io/v1", "NetworkPolicy", "egress", egress),
+    ] {
+        caller["metadata"]["namespace"] = json!("tools");
+        objects.push(caller);
+    }
+
+    let printed = printed_policies(&objects);
+
+    let mut names = printed.iter().map(|policy| &policy["metadata"]);
+    let expected = json!({"name": "egress-slimfaas-call", "namespace": "tools"});
+    assert!(names.any(|name| *name == expected), "{printed:?}");
+    objects.extend(printed);
+    assert!(printed_policies(&objects).is_empty());
+}
+
+#[test]
+fn names_the_annotation_that_a_policy_of_a_plugin_needs() {
+    for (api_version, kind) in [
+        ("cilium.io/v2", "CiliumNetworkPolicy"),
+        ("projectcalico.org/v3", "NetworkPolicy"),
+        ("policy.networking.k8s.io/v1alpha1", "AdminNetworkPolicy"),
+    ] {
+        let report = as_group(vec![
+            deployment("web", "serve"),
+            service("web", "http"),
+            object(api_version, kind, "closed", json!({})),
+        ]);
+
+        let findings = format!("{:?}", report.findings);
+        assert!(findings.contains("SlimFaas/RelayedCallers="), "{findings}");
+    }
+}
+
+#[test]
+fn assumes_the_policy_kinds_of_the_chart() {
+    let values = include_str!("../../../../../deploy/helm/slimfaas/values.yaml");
+    let values: Value = serde_saphyr::from_str(values).unwrap();
+
+    let mut assumed = Vec::new();
+    for kind in network_policies::chart_policy_kinds() {
+        assumed.push(json!({
+            "group": kind.group, "version": kind.version, "kind": kind.kind,
+            "resource": kind.plural, "scope": kind.scope,
+        }));
+    }
+    assert_eq!(json!(assumed), values["services"]["policyKinds"]);
+}
+
+#[test]
 fn prints_no_policy_for_one_that_selects_the_gateways() {
     let mut objects = closed_application(json!({"policyTypes": ["Egress"]}));
     for object in &mut objects {

@@ -17,6 +17,8 @@ pub(super) const SKIP_INITIAL_DELAY: &str = "SlimFaas/SkipInitialDelay";
 pub const GROUP: &str = "SlimFaas/Group";
 /// Annotation of a Namespace, which asks for a dry run.
 pub const DRY_RUN: &str = "SlimFaas/DryRun";
+/// Annotation of a Namespace, which names the callers for which the gateways relay connections.
+pub const RELAYED_CALLERS: &str = "SlimFaas/RelayedCallers";
 /// Marks a Namespace that is served only for the dry run of a policy. It is never stored.
 pub const OBSERVED: &str = "slimfaas.io/observed";
 /// Annotation that consents to every risk of stopping a workload.
@@ -24,10 +26,14 @@ pub const SAFE_TO_STOP: &str = "SlimFaas/SafeToStop";
 /// Annotation of a workload or a Namespace, which pauses scaling.
 pub const PAUSED: &str = "SlimFaas/Paused";
 
+/// The annotations that only a Namespace can have. They apply to its functions even without a group.
+pub const NAMESPACE_ONLY: &[&str] = &[DRY_RUN, RELAYED_CALLERS];
+
 /// The annotations that a Namespace with a group passes on to its members.
 pub const INHERITED: &[&str] = &[
     GROUP,
     DRY_RUN,
+    RELAYED_CALLERS,
     SAFE_TO_STOP,
     DRAIN_SECONDS,
     PAUSED,
@@ -64,8 +70,8 @@ const OWN_COMPONENTS: [&str; 3] = ["slimfaas", "slimfaas-agent", "slimfaas-kafka
 const NAME_MAX: usize = 63;
 const ALLOWED_NAMES: &str = "up to 63 lower-case letters, digits and hyphens";
 
-/// The annotations that the workloads of a namespace inherit. Without a group, they inherit only a
-/// dry run.
+/// The annotations that the workloads of a namespace inherit. Without a group, they inherit only
+/// those in [`NAMESPACE_ONLY`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NamespaceAnnotations(BTreeMap<String, String>);
 
@@ -76,7 +82,9 @@ impl NamespaceAnnotations {
     /// Selects the [`INHERITED`] annotations of a Namespace. The result has a bounded size.
     pub fn of(annotations: &BTreeMap<String, String>) -> Self {
         if group_name(annotations).is_none() {
-            return Self(within_limit(annotations, |key| key == DRY_RUN));
+            return Self(within_limit(annotations, |key| {
+                NAMESPACE_ONLY.contains(&key)
+            }));
         }
         let is_kept = |key: &str| INHERITED.contains(&key) || key == OBSERVED;
         Self(within_limit(annotations, is_kept))
@@ -110,7 +118,7 @@ impl NamespaceAnnotations {
                 );
             } else if !has_group && key == GROUP {
                 problems.invalid(key, &quoted(text), ALLOWED_NAMES, "no group");
-            } else if !has_group && key != DRY_RUN {
+            } else if !has_group && !NAMESPACE_ONLY.contains(&key.as_str()) {
                 problems.push(key, "has no effect without a valid SlimFaas/Group");
             }
         }
@@ -135,11 +143,14 @@ impl NamespaceAnnotations {
         };
         annotations.extend(own.clone());
 
-        // Admission denies writes to a whole namespace, so no workload can have another mode.
-        match self.0.get(DRY_RUN) {
-            Some(text) => annotations.insert(DRY_RUN.to_owned(), text.clone()),
-            None => annotations.remove(DRY_RUN),
-        };
+        // Admission denies writes to a whole namespace, so no workload can have another mode. Nor
+        // may a workload admit callers that a policy of its administrator rejects.
+        for &key in NAMESPACE_ONLY {
+            match self.0.get(key) {
+                Some(text) => annotations.insert(key.to_owned(), text.clone()),
+                None => annotations.remove(key),
+            };
+        }
 
         if !is_function(&annotations) && group_name(&annotations).is_none() {
             return None;
@@ -283,6 +294,23 @@ mod tests {
             let (spec, _) = crate::annotations::parse(&applied);
             assert_eq!(spec.run_mode, expected, "{of_namespace:?}");
             assert_eq!(namespace.run_mode(), expected, "{of_namespace:?}");
+        }
+    }
+
+    #[test]
+    fn only_the_namespace_names_the_relayed_callers() {
+        for (of_namespace, expected) in [
+            (&[(RELAYED_CALLERS, "web, edge/*, 192.0.2.0/24")][..], 3),
+            (&[STAGING, (RELAYED_CALLERS, "edge/*, Edge")], 1),
+            (&[STAGING], 0),
+        ] {
+            let namespace = NamespaceAnnotations::of(&annotations(of_namespace));
+            let own = annotations(&[(FUNCTION, "true"), (RELAYED_CALLERS, "0.0.0.0/0, ::/0")]);
+
+            let applied = namespace.apply_to(&BTreeMap::new(), &own).unwrap();
+
+            let (spec, _) = crate::annotations::parse(&applied);
+            assert_eq!(spec.relayed_callers.len(), expected, "{of_namespace:?}");
         }
     }
 

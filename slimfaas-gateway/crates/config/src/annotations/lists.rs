@@ -4,7 +4,8 @@ use std::borrow::Cow;
 
 use slimfaas_model::access::path::{PathPrefix, RequestPath};
 use slimfaas_model::access::visibility::{
-    ALL_WORKLOADS, CallerSelector, EventSubscription, PathRule, SubscriptionMode, Visibility,
+    ALL_WORKLOADS, CallerSelector, EventSubscription, PathRule, RelayedCaller, SubscriptionMode,
+    Visibility,
 };
 use slimfaas_model::problem::Problem;
 use slimfaas_model::spec::Dependency;
@@ -161,6 +162,11 @@ pub(super) fn allowed_callers(draft: &mut SpecDraft<'_>, annotation: AnnotationT
     let allowed = "workload, namespace/workload or namespace/*";
     draft.spec.allowed_callers =
         short_list(draft, annotation, allowed, CallerSelector::parse_relative);
+}
+
+pub(super) fn relayed_callers(draft: &mut SpecDraft<'_>, annotation: AnnotationText<'_>) {
+    let allowed = "workload, namespace/workload, namespace/* or address/length";
+    draft.spec.relayed_callers = short_list(draft, annotation, allowed, RelayedCaller::parse);
 }
 
 /// Parses up to [`SHORT_ENTRIES_MAX`] comma-separated entries. Invalid and surplus ones are

@@ -345,6 +345,16 @@ pub(super) const ANNOTATIONS: &[Annotation] = &[
         read: group::read,
     },
     Annotation {
+        name: group::RELAYED_CALLERS,
+        allowed: "up to 16 comma-separated [callers](#callers), or networks such as `192.0.2.0/24`",
+        default: "empty",
+        doc: "Only on a Namespace. The only callers whose connections to its Services the gateways \
+              accept during sleep. It is required under a \
+              [policy of a network plugin](../operations/security.md#policies-of-network-plugins), \
+              and admits no caller that a NetworkPolicy or a visibility rejects.",
+        read: lists::relayed_callers,
+    },
+    Annotation {
         name: group::DRY_RUN,
         allowed: "`true`, `false`",
         default: "`false`, or the chart's `policy.dryRun`",

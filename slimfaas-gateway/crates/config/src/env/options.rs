@@ -100,6 +100,20 @@ const OPTIONS: &[EnvOption] = &[
         }),
     },
     EnvOption {
+        names: &["SlimFaas__Services__PolicyKinds"],
+        default: "",
+        doc: "The kinds of the \
+              [policies of network plugins](../operations/security.md#policies-of-network-plugins). \
+              Set it by the chart's value `services.policyKinds`, which also grants the permissions.",
+        value: List(
+            "`group/version/Kind/resource/Scope`, separated by commas",
+            |draft, text| {
+                draft.config.policy_kinds = crate::policy_kinds::parse(text)?;
+                Ok(())
+            },
+        ),
+    },
+    EnvOption {
         names: &["SlimFaas__ReleaseRequests__Percent"],
         default: "0",
         doc: "Percentage of their CPU and memory requests that frozen pods with \

@@ -132,6 +132,7 @@ fn the_defaults() {
         namespace_label: None,
         namespace_policy: None,
         workload_kinds: vec![],
+        policy_kinds: vec![],
         pod_name: "slimfaas-0".into(),
         orchestrator: OrchestratorConfig::Kubernetes,
         listen: Listen {
@@ -260,6 +261,7 @@ fn every_field_has_an_option() {
         namespace_label: None,
         namespace_policy: None,
         workload_kinds: vec![],
+        policy_kinds: vec![],
         pod_name: "x".into(),
         orchestrator: OrchestratorConfig::Local,
         listen: Listen {

@@ -1,16 +1,20 @@
 //! Identifies the workloads behind addresses and identity tags.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use slimfaas_ebpf::contract::NameDigest;
-use slimfaas_kube_objects::object::JOB;
+use slimfaas_kube_objects::network_policy::CompactLabels;
+use slimfaas_kube_objects::object::{JOB, PodOwner};
 use slimfaas_kube_objects::pod::PodFacts;
 use slimfaas_kube_objects::services::ServiceFacts;
 use slimfaas_model::access::caller::Caller;
 use slimfaas_model::access::visibility::Trust;
+use slimfaas_model::function::FunctionId;
 
 use super::Index;
 use super::gateways::ThisGateway;
+use super::policies::PolicyCaller;
 use super::workloads::{ParsedFunction, WorkloadIndex};
 
 /// Returns the caller with this IP, or `None` if no pod has it or several pods share it.
@@ -27,6 +31,33 @@ pub(super) fn identified(
 ) -> Option<Caller> {
     let least_trusted = index.pods.with_digest(workload).next()?;
     Some(pod_caller(index, least_trusted, gateway))
+}
+
+/// Describes the pods of a workload that a node agent has named, or returns `None` if it has none.
+pub(super) fn for_policies(index: &Index, workload: &FunctionId) -> Option<PolicyCaller> {
+    // The runs of a job call under its name.
+    let as_job = PodOwner {
+        namespace: Arc::clone(&workload.namespace),
+        kind: JOB.into(),
+        name: Arc::clone(&workload.name),
+    };
+    let mut pods = index
+        .exclusions
+        .calling_as(workload)
+        .filter_map(|uid| index.pods.get(uid))
+        .chain(index.pods.owned_by(&as_job));
+    let pod = pods.next()?;
+
+    let labels = if pod.host_network {
+        CompactLabels::default()
+    } else {
+        pod.labels.clone()
+    };
+    Some(PolicyCaller {
+        id: pod.owner.caller_id(),
+        labels,
+        address: pod.ip,
+    })
 }
 
 /// Returns a pod as a caller. It is untrusted if the pod itself or the template of its function

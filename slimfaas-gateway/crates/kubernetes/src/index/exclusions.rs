@@ -102,6 +102,11 @@ impl Exclusions {
             .collect()
     }
 
+    /// Returns the workloads and pods that call under a name.
+    pub(super) fn calling_as(&self, name: &FunctionId) -> impl Iterator<Item = &Uid> {
+        self.callers.get(name)
+    }
+
     fn is_known(&self, name: &FunctionId) -> bool {
         self.callers.get(name).next().is_some() || self.jobs.contains(name)
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use parking_lot::RwLock;
 use slimfaas_ebpf::contract::NameDigest;
 use slimfaas_ebpf::identity::workload_digest;
-use slimfaas_kube_objects::network_policy::PodLabels;
+use slimfaas_kube_objects::network_policy::CompactLabels;
 use slimfaas_kube_objects::object::{BARE_POD, PodOwner, Uid};
 use slimfaas_kube_objects::pod::{PodFacts, Stage};
 use slimfaas_kube_objects::workload::Workload;
@@ -237,10 +237,10 @@ impl PodIndex {
     }
 
     /// Returns the labels of a pod, by a scan of all pods.
-    pub(crate) fn labels_of(&self, namespace: &str, name: &str) -> PodLabels {
+    pub(crate) fn labels_of(&self, namespace: &str, name: &str) -> CompactLabels {
         match self.named(namespace, name) {
             Some(pod) => pod.labels.clone(),
-            None => PodLabels::default(),
+            None => CompactLabels::default(),
         }
     }
 

@@ -2,28 +2,41 @@
 //!
 //! The network plugin then sees two connections, to the gateway and from it. A function's plan
 //! checks that the plugin allows both, and the gateway decides on the connection that they replace.
+//!
+//! A trial connection decides whether the second one works, and the policies only explain a failure.
+//! Under a policy of a network plugin, which is `unread`, the owner has to name the callers.
+
+mod unread;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 
 use slimfaas_ebpf::contract::NameDigest;
-use slimfaas_ebpf::identity::namespace_digest;
+use slimfaas_ebpf::identity::{name_digest, namespace_digest};
+use slimfaas_kube_objects::namespaces::WatchScope;
 use slimfaas_kube_objects::network_policy;
 use slimfaas_kube_objects::network_policy::PolicyMatch::{No, Unknown, Yes};
 use slimfaas_kube_objects::network_policy::PolicyType::{Egress, Ingress};
 use slimfaas_kube_objects::network_policy::{
-    DestinationPorts, KnownLabels, PodLabels, PolicyFacts, PolicyMatch, PolicyParty, PolicyPeer,
-    PolicyType,
+    CompactLabels, DestinationPorts, KnownLabels, PolicyFacts, PolicyMatch, PolicyParty,
+    PolicyPeer, PolicyType,
 };
 use slimfaas_kube_objects::object::Uid;
+use slimfaas_kube_objects::plugin_policy::PluginPolicy;
 use slimfaas_kube_objects::pod::PodFacts;
 use slimfaas_kube_objects::workload::Workload;
+use slimfaas_model::access::visibility::{CallerSelector, RelayedCaller};
 use slimfaas_model::function::FunctionId;
+use slimfaas_model::hash::stable_hash;
 use slimfaas_model::plan::PolicyConflict;
 use slimfaas_model::share::Tally;
+use slimfaas_model::spec::FunctionSpec;
 use slimfaas_registry::listing::Listing;
-use slimfaas_registry::{PolicyOutcome, PolicyQuery, PolicyVerdict};
+use slimfaas_registry::{Entrance, PolicyOutcome, PolicyQuery, PolicyVerdict};
 
+use self::unread::UnreadPolicies;
 use super::gateways::ThisGateway;
 use super::namespaces::NamespaceIndex;
 use super::pods::{PodIndex, digest};
@@ -34,7 +47,10 @@ use super::workloads::{ParsedFunction, WorkloadIndex, function_ids};
 /// Policies that need more count as unreadable.
 const CONNECTION_STEPS_MAX: usize = 50_000;
 
-/// Bytes of a pod's labels that are searched in one step.
+/// Maximum steps for all known callers of a function, which are examined every few seconds.
+const CALLERS_STEPS_MAX: usize = 200_000;
+
+/// Bytes of an object's labels that are searched in one step.
 const LABEL_BYTES_PER_STEP: usize = 128;
 
 /// Maximum number of ports that a plan examines. Connections to further ones are still checked.
@@ -49,11 +65,11 @@ pub struct PolicyGateway {
     /// Namespace of the gateways' pods.
     pub namespace: String,
     /// Labels of the gateways' pods.
-    pub labels: PodLabels,
+    pub labels: CompactLabels,
     /// The ports to which Services lead.
     pub ports: RangeInclusive<u16>,
-    /// The namespaces whose pods the gateways know.
-    pub served: Vec<String>,
+    /// The namespaces whose pods and policies the gateways know.
+    pub scope: WatchScope,
 }
 
 impl PolicyGateway {
@@ -66,20 +82,69 @@ impl PolicyGateway {
     }
 }
 
-/// The NetworkPolicies of all served namespaces.
+/// The pods of a workload that calls a function.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PolicyCaller {
+    /// Its namespace, and the name under which it calls.
+    pub id: FunctionId,
+    /// The labels of its pods; unknown if they have `hostNetwork`.
+    pub labels: CompactLabels,
+    /// The address of one pod.
+    pub address: Option<IpAddr>,
+}
+
+impl PolicyCaller {
+    fn party(&self) -> PolicyParty<'_> {
+        PolicyParty {
+            address: self.address,
+            ..PolicyParty::pods(&self.id.namespace, self.labels.known())
+        }
+    }
+}
+
+/// The result of a trial connection to one port.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum TrialOutcome {
+    Connected,
+    /// Nothing listens, or a network plugin rejects the connection as kube-router does.
+    Refused,
+    /// The port is open only at the pod's secondary address.
+    OtherIpFamily,
+    /// The packets were dropped, or have no route.
+    Unreachable,
+}
+
+/// The latest outcome for each port of a function's pods.
+pub(crate) type TrialOutcomes = BTreeMap<u16, TrialOutcome>;
+
+/// A digest of the policies between the gateways and the pods of one namespace.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PolicyRevision {
+    NoPolicies,
+    Digest(u64),
+}
+
+/// The NetworkPolicies of all watched namespaces. Those that are not served have only egress rules.
 #[derive(Default)]
 pub(crate) struct NetworkPolicies {
     by_namespace: BTreeMap<NameDigest, BTreeMap<Uid, PolicyFacts>>,
+    /// The UID and the labels of each watched Namespace.
+    namespaces: BTreeMap<NameDigest, (Uid, CompactLabels)>,
     /// The sum of [`PolicyFacts::steps`] in each namespace.
     steps: Tally<NameDigest, usize>,
     /// Namespaces beyond their budget, whose policies may be missing or outdated.
     not_evaluable: BTreeSet<NameDigest>,
+    /// Namespaces, served or not, of which a policy did not fit their budget.
+    incomplete: BTreeSet<NameDigest>,
     /// Namespaces whose policies may not be listed.
     unlisted: BTreeSet<NameDigest>,
     /// Namespaces whose plans must be resolved again.
     changed: BTreeSet<String>,
     /// `None` if no Service may lead to the gateways.
     gateway: Option<PolicyGateway>,
+    unread: UnreadPolicies,
+    /// The outcomes of this gateway's trial connections. `slimfaas check` has none.
+    pub(crate) trials: BTreeMap<FunctionId, TrialOutcomes>,
 }
 
 impl NetworkPolicies {
@@ -119,6 +184,38 @@ impl NetworkPolicies {
         self.by_namespace.retain(|_, policies| !policies.is_empty());
     }
 
+    /// Stores the labels by which policies select a Namespace.
+    pub(crate) fn put_namespace(&mut self, uid: &Uid, name: &str, labels: CompactLabels) {
+        let entry = (Uid::clone(uid), labels);
+        let namespace = namespace_digest(name);
+        if self.namespaces.get(&namespace) != Some(&entry) {
+            self.namespaces.insert(namespace, entry);
+            self.changed.insert(name.to_owned());
+        }
+    }
+
+    pub(crate) fn remove_namespace(&mut self, uid: &Uid) {
+        self.namespaces.retain(|_, (known, _)| known != uid);
+    }
+
+    fn namespace_labels(&self, namespace: Option<NameDigest>) -> KnownLabels<'_> {
+        let entry = namespace.and_then(|namespace| self.namespaces.get(&namespace));
+        entry.map_or(KnownLabels::None, |(_, labels)| labels.known())
+    }
+
+    pub(crate) fn put_unread(&mut self, policy: PluginPolicy) {
+        self.unread.put(policy);
+    }
+
+    pub(crate) fn remove_unread(&mut self, uid: &Uid) {
+        self.unread.remove(uid);
+    }
+
+    /// Notes the namespaces of which a policy is missing. None of them has functions.
+    pub(crate) fn set_incomplete(&mut self, names: &[Arc<str>]) {
+        self.incomplete = names.iter().map(|name| namespace_digest(name)).collect();
+    }
+
     /// Notes the namespaces that are not evaluable. None of them has functions, so no plan changes.
     pub(super) fn set_not_evaluable(&mut self, listing: &Listing) {
         let names = listing
@@ -152,6 +249,35 @@ impl NetworkPolicies {
         self.by_namespace.contains_key(&namespace) || self.is_unreadable(namespace)
     }
 
+    /// Returns a value that changes with each policy that could keep the gateways from a namespace,
+    /// and with the labels by which it could select either side.
+    pub(crate) fn revision(&self, namespace: &str) -> PolicyRevision {
+        let mut namespaces = BTreeSet::from([namespace]);
+        namespaces.extend(self.gateway.iter().map(|gateway| &*gateway.namespace));
+
+        let mut versions = Vec::new();
+        let mut digest = 0_u64;
+        for name in namespaces {
+            let namespace = Some(namespace_digest(name));
+            let standard = self.of(namespace);
+            versions.extend(standard.map(|policy| (&policy.uid, policy.generation)));
+            let unread = self.unread.applying_to(name);
+            versions.extend(unread.map(|policy| (&policy.uid, policy.generation)));
+
+            if let KnownLabels::Object(labels) = self.namespace_labels(namespace) {
+                digest = digest.wrapping_add(stable_hash(&[labels.as_bytes()]));
+            }
+        }
+        if versions.is_empty() {
+            return PolicyRevision::NoPolicies;
+        }
+
+        for (uid, generation) in versions {
+            digest = digest.wrapping_add(stable_hash(&[uid.as_bytes(), &generation.to_be_bytes()]));
+        }
+        PolicyRevision::Digest(digest)
+    }
+
     fn restricts_egress(&self, namespace: &str) -> bool {
         self.of(Some(namespace_digest(namespace)))
             .any(PolicyFacts::restricts_egress)
@@ -166,6 +292,7 @@ impl NetworkPolicies {
         self.steps.held(&namespace) > CONNECTION_STEPS_MAX
             || self.unlisted.contains(&namespace)
             || self.not_evaluable.contains(&namespace)
+            || self.incomplete.contains(&namespace)
     }
 
     /// Returns the steps of [`Self::allow`].
@@ -173,7 +300,13 @@ impl NetworkPolicies {
         let steps = subject
             .namespace
             .map_or(0, |namespace| self.steps.held(&namespace));
-        steps * steps_per_label(subject).max(steps_per_label(other))
+        let namespace_labels = self.namespace_labels(other.namespace);
+        let searched = [subject.labels, other.labels, namespace_labels];
+        steps
+            * searched
+                .map(steps_per_label)
+                .into_iter()
+                .fold(1, usize::max)
     }
 
     /// Returns the steps of [`Self::check_port`] for a function of this namespace.
@@ -200,6 +333,11 @@ impl NetworkPolicies {
         if is_unreadable || self.steps_to_allow(subject, other) > CONNECTION_STEPS_MAX {
             return Unknown;
         }
+
+        let other = PolicyParty {
+            namespace_labels: self.namespace_labels(other.namespace),
+            ..other
+        };
         let policies = self.of(subject.namespace);
         network_policy::allows(policies, direction, subject, ports, |peer| {
             peer.matches(other)
@@ -242,7 +380,7 @@ impl NetworkPolicies {
             let peers: Vec<_> = policy.peers(Ingress, ports).collect();
             let is_recognizable = peers
                 .iter()
-                .all(|peer| peer.is_recognizable(&gateway.served));
+                .all(|peer| peer.is_recognizable(&gateway.scope));
             match policy.isolates(Ingress, target) {
                 No => {}
                 Yes if is_recognizable => admitted.extend(peers),
@@ -278,11 +416,62 @@ impl NetworkPolicies {
     ) -> Result<(), PolicyConflict> {
         let target = template_party(workload);
         let callers = self.admitted_peers(gateway, target, ports)?;
-        // The gateway closes all connections to a port that is closed to everyone.
         if callers.is_empty() {
-            return Ok(());
+            // The gateway closes all connections to this port, as the network probably does.
+            return self.check_rejection(workload, port);
+        }
+        self.check_relay(workloads, gateway, workload, port, ports, &callers)?;
+
+        let relay = gateway.party();
+        let relay_ports = DestinationPorts::Range(&gateway.ports);
+        for caller in callers {
+            let policies = self.of(relay.namespace);
+            let admitted = network_policy::allows(policies, Ingress, relay, relay_ports, |peer| {
+                peer.includes(caller)
+            });
+            if admitted != Yes {
+                return Err(PolicyConflict::BlocksCallers {
+                    policy: self.isolating(Ingress, relay),
+                    ports: gateway.port_range(),
+                });
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that the network rejects a caller that the NetworkPolicies do not admit. The rules of
+    /// a network plugin add to theirs.
+    fn check_rejection(&self, workload: &Workload, port: u16) -> Result<(), PolicyConflict> {
+        match self.unread.first_title(&workload.id.namespace) {
+            Some(unread) => Err(PolicyConflict::AdmitsFewer {
+                policy: self.isolating(Ingress, template_party(workload)),
+                unread,
+                port,
+            }),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks that the gateways reach a port that is open to `callers`. The policies decide only if
+    /// no trial connection has.
+    fn check_relay(
+        &self,
+        workloads: &WorkloadIndex,
+        gateway: &PolicyGateway,
+        workload: &Workload,
+        port: u16,
+        ports: DestinationPorts<'_>,
+        callers: &[&PolicyPeer],
+    ) -> Result<(), PolicyConflict> {
+        let trials = self.trials.get(&workload.id);
+        let outcome = trials.and_then(|outcomes| outcomes.get(&port).copied());
+        match outcome {
+            Some(TrialOutcome::Connected) => return Ok(()),
+            Some(TrialOutcome::OtherIpFamily) => return Err(PolicyConflict::OtherIpFamily(port)),
+            Some(TrialOutcome::Refused | TrialOutcome::Unreachable) | None => {}
         }
 
+        let target = template_party(workload);
         let relay = gateway.party();
         for (direction, subject, other) in [(Ingress, target, relay), (Egress, relay, target)] {
             if self.allow(direction, subject, other, ports) != Yes {
@@ -301,18 +490,88 @@ impl NetworkPolicies {
             }
         }
 
-        let relay_ports = DestinationPorts::Range(&gateway.ports);
-        for caller in callers {
-            let policies = self.of(relay.namespace);
-            let admitted = network_policy::allows(policies, Ingress, relay, relay_ports, |peer| {
-                peer.includes(caller)
+        if outcome == Some(TrialOutcome::Unreachable) {
+            return Err(PolicyConflict::Unreachable {
+                port,
+                namespace: gateway.namespace.clone(),
+                suspect: self.unread.first_title(&workload.id.namespace),
             });
-            if admitted != Yes {
-                return Err(PolicyConflict::BlocksCallers {
-                    policy: self.isolating(Ingress, relay),
-                    ports: gateway.port_range(),
-                });
+        }
+        Ok(())
+    }
+
+    /// Returns the first of the `callers` of a function that could not wake it by any of the `ports`
+    /// that it may use, with the reason.
+    pub(crate) fn first_cut_off<'a>(
+        &self,
+        workloads: &WorkloadIndex,
+        id: &FunctionId,
+        ports: &BTreeSet<u16>,
+        callers: &[&'a PolicyCaller],
+    ) -> Option<(&'a PolicyCaller, PolicyConflict)> {
+        let gateway = self.gateway.as_ref()?;
+        let workload = workloads.function_workload(id)?;
+        let spec = &workloads.parsed_function(id)?.spec;
+        let target = template_party(workload);
+
+        let mut callers = callers.to_vec();
+        callers.retain(|caller| {
+            let mut passive = spec.passive_callers.iter();
+            !passive.any(|selector| selects(selector, id, &caller.id))
+        });
+
+        // Leaving some callers out would let a costly one hide an obstacle of another.
+        let steps = |caller: &&PolicyCaller| {
+            let party = caller.party();
+            let of_port = self.steps_to_allow(party, target) + self.steps_to_allow(target, party);
+            ports.len().min(PORTS_MAX) * of_port
+        };
+        if callers.iter().map(steps).sum::<usize>() > CALLERS_STEPS_MAX {
+            let caller = callers.into_iter().max_by_key(steps)?;
+            let namespace = caller.id.namespace.to_string();
+            return Some((caller, PolicyConflict::Unreadable(namespace)));
+        }
+
+        callers.into_iter().find_map(|caller| {
+            let checked = self.check_caller(gateway, workload, spec, ports, caller);
+            Some((caller, checked.err()?))
+        })
+    }
+
+    /// Checks that a caller, which has reached a port of the pods, could reach it by the gateways.
+    fn check_caller(
+        &self,
+        gateway: &PolicyGateway,
+        workload: &Workload,
+        spec: &FunctionSpec,
+        numbers: &BTreeSet<u16>,
+        caller: &PolicyCaller,
+    ) -> Result<(), PolicyConflict> {
+        let (Some(parts), Some(first_port)) = (&workload.function, numbers.first()) else {
+            return Ok(());
+        };
+        let target = template_party(workload);
+        let mut admitted = Vec::new();
+        for &port in numbers.iter().take(PORTS_MAX) {
+            let ports = DestinationPorts::One(port, &parts.pod.ports);
+            if self.allow(Ingress, target, caller.party(), ports) != No {
+                admitted.push(ports);
             }
+        }
+
+        // A caller that the owner has shut out since then is no obstacle.
+        if admitted.is_empty() {
+            return self.check_rejection(workload, *first_port);
+        }
+        if !is_relayed(spec, &workload.id, Some(&caller.id), caller.address) {
+            return Err(PolicyConflict::CallerUnlisted);
+        }
+        if self.is_unreadable(namespace_digest(&caller.id.namespace)) {
+            return Err(PolicyConflict::Unreadable(caller.id.namespace.to_string()));
+        }
+
+        for ports in admitted {
+            self.check_egress(gateway, caller.party(), target, ports)?;
         }
         Ok(())
     }
@@ -344,7 +603,13 @@ impl NetworkPolicies {
 
     /// Returns the functions whose plans may have changed through policies since the last call.
     pub(super) fn take_changes(&mut self, workloads: &WorkloadIndex) -> Vec<FunctionId> {
-        let changed = std::mem::take(&mut self.changed);
+        let mut changed = std::mem::take(&mut self.changed);
+        for namespace in self.unread.take_changes() {
+            match namespace {
+                Some(name) => changed.insert(name),
+                None => return function_ids(workloads.iter()),
+            };
+        }
         if changed.is_empty() {
             return Vec::new();
         }
@@ -384,7 +649,9 @@ impl NetworkPolicies {
 
         let port_steps = self.steps_per_port(workloads, &workload.id.namespace);
         let steps = numbers.len().min(PORTS_MAX) * port_steps;
-        let evaluable = self.check_evaluable(pods, gateway, workload, steps);
+        let evaluable = self
+            .check_callers_named(&workload.id, &parsed.spec)
+            .and_then(|()| self.check_evaluable(pods, gateway, workload, steps));
 
         let mut conflicts = Vec::new();
         for port in numbers.into_iter().take(PORTS_MAX) {
@@ -397,6 +664,23 @@ impl NetworkPolicies {
             }
         }
         conflicts
+    }
+
+    /// Checks that the owner has named the callers, if a policy cannot be read.
+    fn check_callers_named(
+        &self,
+        id: &FunctionId,
+        spec: &FunctionSpec,
+    ) -> Result<(), PolicyConflict> {
+        if spec.relayed_callers.is_empty()
+            && let Some(policy) = self.unread.first_title(&id.namespace)
+        {
+            return Err(PolicyConflict::CallersUnnamed {
+                policy,
+                namespace: id.namespace.to_string(),
+            });
+        }
+        Ok(())
     }
 
     /// Checks that the policies are known and apply to all pods of a workload alike, and that this
@@ -445,7 +729,8 @@ impl NetworkPolicies {
         let target = template_party(workload);
         self.check_path_through_gateway(workloads, gateway, workload, port, ports)?;
 
-        // Only the function's own namespace is examined, or another tenant could keep it up.
+        // Workloads of other namespaces count only once they have called, or any tenant could keep
+        // the function up.
         if self.restricts_egress(namespace) {
             for tracked in workloads.in_namespace(namespace) {
                 let caller = template_party(&tracked.workload);
@@ -467,17 +752,22 @@ impl NetworkPolicies {
         let Some(workload) = workloads.function_workload(query.function) else {
             return PolicyVerdict::DENY;
         };
-        let Some(parts) = &workload.function else {
+        let (Some(parts), Some(parsed)) = (
+            &workload.function,
+            workloads.parsed_function(query.function),
+        ) else {
             return PolicyVerdict::DENY;
         };
+        let spec = &*parsed.spec;
+        let is_by_service = query.entrance == Entrance::Service;
+        if is_by_service && self.check_callers_named(query.function, spec).is_err() {
+            return PolicyVerdict::DENY;
+        }
+
         let target = template_party(workload);
         let ports = DestinationPorts::One(query.port, &parts.pod.ports);
-        let allows = |caller: PolicyParty<'_>| {
-            let caller = PolicyParty {
-                address: Some(query.address),
-                ..caller
-            };
-            self.connect(caller, target, ports) == Yes
+        let allows = |pod: Option<&PodFacts>| {
+            self.allows_client(namespaces, spec, target, ports, query, pod)
         };
         let outcome = |is_allowed: bool| {
             if is_allowed {
@@ -492,37 +782,59 @@ impl NetworkPolicies {
         // A proxy in a gateway's pod connects for others, so neither the pod's labels nor its
         // address apply. Without one, the client is the gateway itself, with a result callback.
         let calling_pod = calling_pod(pods, query);
-        let is_relayed = query.address.is_loopback()
+        let is_proxied = query.address.is_loopback()
             || calling_pod.is_some_and(|pod| gateway.runs_in(pod) && may_have_proxy(pod));
-        if is_relayed {
+        if is_proxied {
+            let is_open = self.connect(PolicyParty::default(), target, ports) == Yes
+                && (!is_by_service || spec.relayed_callers.is_empty());
             return PolicyVerdict {
-                outcome: outcome(self.connect(PolicyParty::default(), target, ports) == Yes),
+                outcome: outcome(is_open),
                 is_provisional: false,
             };
         }
-
-        if let Some(pod) = calling_pod {
-            return PolicyVerdict {
-                outcome: outcome(allows(pod_party(pod))),
-                is_provisional: false,
-            };
-        }
-
-        let is_allowed = allows(PolicyParty {
-            namespace: query.identity.map(|identity| identity.namespace),
-            ..PolicyParty::default()
-        });
 
         // A tenant can keep a pod without an address for ever, so that pod must not delay the
         // connections that another namespace allows.
-        let new_pods = pods.awaiting_address(|namespace| {
-            *namespace == *workload.id.namespace || (!is_allowed && namespaces.serves(namespace))
-        });
-        let is_provisional = query.identity.is_none()
-            && self.may_differ_for(new_pods, target, |pod| allows(pod) != is_allowed);
+        let is_allowed = allows(calling_pod);
+        let new_pods =
+            pods.awaiting_address(|namespace| *namespace == *workload.id.namespace || !is_allowed);
+        let is_provisional = calling_pod.is_none()
+            && query.identity.is_none()
+            && self.may_differ_for(new_pods, target, |pod| allows(Some(pod)) != is_allowed);
         PolicyVerdict {
             outcome: outcome(is_allowed),
             is_provisional,
+        }
+    }
+
+    /// Returns whether the client of a query may connect to `target`, if it is this `pod`.
+    fn allows_client(
+        &self,
+        namespaces: &NamespaceIndex,
+        spec: &FunctionSpec,
+        target: PolicyParty<'_>,
+        ports: DestinationPorts<'_>,
+        query: PolicyQuery<'_>,
+        pod: Option<&PodFacts>,
+    ) -> bool {
+        let mut client = match pod {
+            Some(pod) => pod_party(pod),
+            None => PolicyParty {
+                namespace: query.identity.map(|identity| identity.namespace),
+                ..PolicyParty::default()
+            },
+        };
+        client.address = Some(query.address);
+
+        match query.entrance {
+            Entrance::Service => {
+                is_relayed_client(spec, query, pod) && self.connect(client, target, ports) == Yes
+            }
+            Entrance::Route if pod.is_some_and(|pod| namespaces.is_foreign(&pod.namespace)) => {
+                // An ingress controller may be allowed to call nothing but the gateways.
+                self.allow(Ingress, target, client, ports) == Yes
+            }
+            Entrance::Route => self.connect(client, target, ports) == Yes,
         }
     }
 
@@ -540,7 +852,7 @@ impl NetworkPolicies {
         &self,
         new_pods: impl Iterator<Item = &'a PodFacts>,
         target: PolicyParty<'_>,
-        differs: impl Fn(PolicyParty<'_>) -> bool,
+        differs: impl Fn(&PodFacts) -> bool,
     ) -> bool {
         let mut steps = 0;
         for (number, pod) in new_pods.enumerate() {
@@ -551,7 +863,7 @@ impl NetworkPolicies {
             if number == NEW_PODS_MAX || steps > CONNECTION_STEPS_MAX {
                 return self.restricts_egress(&pod.namespace);
             }
-            if differs(caller) {
+            if differs(pod) {
                 return true;
             }
         }
@@ -559,9 +871,53 @@ impl NetworkPolicies {
     }
 }
 
-fn steps_per_label(party: PolicyParty<'_>) -> usize {
-    match party.labels {
-        KnownLabels::Pod(text) => 1 + text.len() / LABEL_BYTES_PER_STEP,
+/// Returns whether `SlimFaas/RelayedCallers` of the `function` admits a workload or its address.
+fn is_relayed(
+    spec: &FunctionSpec,
+    function: &FunctionId,
+    caller: Option<&FunctionId>,
+    address: Option<IpAddr>,
+) -> bool {
+    let matches = |entry: &RelayedCaller| match entry {
+        RelayedCaller::Workloads(selector) => {
+            caller.is_some_and(|caller| selects(selector, function, caller))
+        }
+        RelayedCaller::Network(network) => address.is_some_and(|address| network.contains(address)),
+    };
+    spec.relayed_callers.is_empty() || spec.relayed_callers.iter().any(matches)
+}
+
+/// Like [`is_relayed`], for a client that may have only an identity tag.
+fn is_relayed_client(spec: &FunctionSpec, query: PolicyQuery<'_>, pod: Option<&PodFacts>) -> bool {
+    let caller = pod.map(|pod| pod.owner.caller_id());
+    if is_relayed(spec, query.function, caller.as_ref(), Some(query.address)) {
+        return true;
+    }
+    let Some(identity) = query.identity else {
+        return false;
+    };
+
+    spec.relayed_callers.iter().any(|entry| {
+        let RelayedCaller::Workloads(selector) = entry else {
+            return false;
+        };
+        let CallerSelector {
+            namespace,
+            workload,
+        } = selector.relative_to(&query.function.namespace);
+        identity.namespace == namespace_digest(&namespace)
+            && workload.is_none_or(|name| identity.name == name_digest(&namespace, &name))
+    })
+}
+
+fn selects(selector: &CallerSelector, function: &FunctionId, caller: &FunctionId) -> bool {
+    let selector = selector.relative_to(&function.namespace);
+    selector.selects(&caller.namespace, &caller.name)
+}
+
+fn steps_per_label(labels: KnownLabels<'_>) -> usize {
+    match labels {
+        KnownLabels::Object(text) => 1 + text.len() / LABEL_BYTES_PER_STEP,
         KnownLabels::Template(_) | KnownLabels::None => 1,
     }
 }

@@ -94,6 +94,16 @@ pub(crate) struct ReconcilerFindings {
     pub(crate) jobs: BTreeMap<GroupId, GroupJobs>,
     /// The owners of the pods that no gateway can stop, by group.
     pub(crate) unmanaged_owners: BTreeMap<GroupId, Arc<[String]>>,
+    /// The sentences about stops and restores that have failed. Only the leader has any.
+    pub(crate) failed_writes: BTreeMap<WriteSubject, Arc<str>>,
+}
+
+/// The entry of the status that shows a failed write.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum WriteSubject {
+    Function(FunctionId),
+    /// The group of a CronJob.
+    Group(GroupId),
 }
 
 /// The Jobs and CronJobs of one group, as [`WorkloadState`] describes them.
@@ -141,7 +151,13 @@ pub(super) fn workload_state(
     });
     let jobs = group.as_ref().and_then(|group| findings.jobs.get(group));
     let jobs = jobs.cloned().unwrap_or_default();
-    let unmanaged_owners = group.and_then(|group| findings.unmanaged_owners.get(&group));
+    let unmanaged_owners = group
+        .as_ref()
+        .and_then(|group| findings.unmanaged_owners.get(group));
+
+    let own_subject = WriteSubject::Function(workload.id.clone());
+    let mut subjects = std::iter::once(own_subject).chain(group.map(WriteSubject::Group));
+    let failed_write = subjects.find_map(|subject| findings.failed_writes.get(&subject));
 
     WorkloadState {
         sleep,
@@ -155,6 +171,7 @@ pub(super) fn workload_state(
         daily_job: jobs.daily,
         skipped_cron_jobs: jobs.skipped,
         unmanaged_owners: unmanaged_owners.cloned().unwrap_or_default(),
+        failed_write: failed_write.cloned(),
         can_surge: workload.can_surge,
         gitops: workload.lifecycle.gitops,
         ..WorkloadState::default()

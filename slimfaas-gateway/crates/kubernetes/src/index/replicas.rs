@@ -1,8 +1,10 @@
 //! Answers the questions that need only one function and its pods.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::Arc;
 
+use slimfaas_kube_objects::object::Uid;
 use slimfaas_kube_objects::pod::PodFacts;
 use slimfaas_kube_objects::pod_spec::resource_requests::PodRequests;
 use slimfaas_model::failure::StartFailure;
@@ -16,6 +18,23 @@ use super::pods::PodIndex;
 use super::tracked_pod::{PortUse, TrackedPod};
 use super::workloads::{TrackedWorkload, WorkloadIndex};
 use crate::readiness::{InitialDelay, ProbeTarget};
+
+/// The addresses of a pod. A relay connects only to the first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct TrialAddresses {
+    pub(crate) primary: IpAddr,
+    pub(crate) secondary: Option<IpAddr>,
+}
+
+/// A pod for trial connections.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct TrialPod {
+    pub(crate) uid: Uid,
+    pub(crate) name: Arc<str>,
+    pub(crate) addresses: TrialAddresses,
+    /// Its server has had the time to listen.
+    pub(crate) has_started: bool,
+}
 
 /// The pods of a function that have not ended. A function that does not exist has none.
 #[derive(Clone, Copy)]
@@ -65,6 +84,22 @@ impl<'a> FunctionReplicas<'a> {
         self.iter()
             .filter(|pod| pod.facts.is_routable())
             .any(|pod| pod.is_ready() || pod.has_started())
+    }
+
+    /// Returns a pod to which Services lead: the `preferred` one for as long as it qualifies.
+    pub(crate) fn trial_pod(self, preferred: Option<&Uid>) -> Option<TrialPod> {
+        let routable = self.iter().filter(|pod| pod.facts.is_routable());
+        let pod = routable.max_by_key(|pod| Some(&pod.facts.uid) == preferred)?;
+
+        Some(TrialPod {
+            uid: Uid::clone(&pod.facts.uid),
+            name: Arc::clone(&pod.facts.name),
+            addresses: TrialAddresses {
+                primary: pod.facts.ip?,
+                secondary: pod.facts.secondary_ip,
+            },
+            has_started: pod.has_started(),
+        })
     }
 
     /// Returns the nodes that run a ready pod of the function.

@@ -146,6 +146,10 @@ impl WorkloadIndex {
         self.named(id).any(|tracked| tracked.workload.kind == kind)
     }
 
+    pub(crate) fn with_uid(&self, uid: &Uid) -> Option<&Workload> {
+        self.get(uid).map(|tracked| &tracked.workload)
+    }
+
     pub(super) fn get(&self, uid: &Uid) -> Option<&TrackedWorkload> {
         self.by_uid.get(uid).map(Box::as_ref)
     }

@@ -191,6 +191,8 @@ struct NamespaceAccount {
     recorded: BTreeSet<RecordKey>,
     /// The watches that have dropped an object that is wanted.
     gaps: BTreeSet<WatchId>,
+    /// The watch that has dropped a NetworkPolicy, until it has listed the namespace completely.
+    egress_gap: Option<WatchId>,
     /// The watches that are listing the namespace, each with the time of the request.
     lists: BTreeMap<WatchId, Instant>,
     /// The watches that retry a failed list, for which the namespace does not wait.
@@ -438,6 +440,14 @@ impl NamespaceLedger {
         Listing::AllExcept(unlisted)
     }
 
+    /// Returns the namespaces, selected or not, of which a NetworkPolicy may have been dropped.
+    pub(crate) fn lacking_policies(&self) -> impl Iterator<Item = &Arc<str>> {
+        self.accounts
+            .iter()
+            .filter(|(_, account)| account.egress_gap.is_some())
+            .map(|(namespace, _)| namespace)
+    }
+
     /// Returns the name of one object that is too large to read, for each selected namespace that
     /// has any.
     pub(crate) fn oversized_objects(&self) -> BTreeMap<Arc<str>, Arc<str>> {
@@ -526,6 +536,10 @@ impl NamespaceLedger {
             .saturating_sub(former.map_or(0, |former| former.bytes));
         if !is_exempt && !account.admits(pool, charge, growth.into()) {
             account.gaps.insert(watch);
+            if charge.purpose == FactPurpose::Egress {
+                account.egress_gap = Some(watch);
+                self.changed.notify_one();
+            }
             self.close(namespace, Excess::Memory);
             return None;
         }
@@ -630,7 +644,12 @@ impl NamespaceLedger {
     }
 
     pub(super) fn finish_list(&mut self, watch: WatchId, namespace: &Arc<str>) {
-        self.account(namespace).failed_lists.remove(&watch);
+        let account = self.account(namespace);
+        account.failed_lists.remove(&watch);
+        if !account.gaps.contains(&watch) {
+            account.egress_gap.take_if(|dropping| *dropping == watch);
+        }
+
         if let Some(requested_at) = self.account(namespace).lists.remove(&watch) {
             self.delay_retry(namespace, requested_at);
         }

@@ -25,6 +25,7 @@ use slimfaas_registry::decision::Reason;
 use slimfaas_registry::start::StartPhase;
 use slimfaas_registry::view::Function;
 
+use crate::failed_writes::FailureReporter;
 use crate::patches::patch_params;
 use crate::record_rules::{self, SleepObject};
 use crate::rollout_rules;
@@ -273,6 +274,7 @@ impl KubeOrchestrator {
             return Err(self.report_scale_failure(about, scaling, &error));
         }
 
+        self.failed_writes.clear(&workload.uid);
         if workload.operator.is_some() {
             self.await_watch(scaling).await;
         } else {
@@ -292,6 +294,9 @@ impl KubeOrchestrator {
     ) -> ScaleError {
         let failure = classify(error, &scaling.function);
         if let ScaleError::Denied(message) | ScaleError::Refused(message) = &failure {
+            let uid = about.uid.as_deref().unwrap_or_default().into();
+            self.failed_writes
+                .note(&uid, &scaling.function, FailureReporter::Scaler);
             self.events.not_scaled(about, scaling.to, message);
         }
         failure

@@ -19,6 +19,7 @@ use slimfaas_model::service::{
 use slimfaas_platform::clock::Instant;
 use slimfaas_registry::decision::RequestHold;
 
+use super::way_back::{KnownCallers, PathTrial};
 use crate::index::addresses::{Frontend, FunctionAddresses};
 use crate::index::gateways::GatewayEndpoints;
 
@@ -44,6 +45,9 @@ pub(super) struct SwitchedFunction {
     handover: Handover,
     /// Time since which Kubernetes publishes a pod, by the name of its frontend.
     published_since: BTreeMap<String, Instant>,
+
+    pub(super) trial: PathTrial,
+    pub(super) callers: KnownCallers,
 
     // Only the leader has the following.
     pub(super) switch: Option<Switch>,
@@ -80,6 +84,8 @@ pub(super) struct SwitchFacts {
     pub(super) scale_to_zero: ScaleToZero,
     pub(super) hold: RequestHold,
     pub(super) pods: PodSummary,
+    /// The reason why a caller might be unable to wake the function.
+    pub(super) way_back: Option<StopBlocker>,
 }
 
 /// The pods of a function, as far as the status of its Services depends on them.
@@ -257,7 +263,7 @@ impl SwitchedFunction {
 
         match facts.scale_to_zero {
             ScaleToZero::AtOnce | ScaleToZero::Harmful => None,
-            ScaleToZero::AfterSwitch => facts.pods.uncounted.clone(),
+            ScaleToZero::AfterSwitch => facts.way_back.clone().or(facts.pods.uncounted.clone()),
             ScaleToZero::AwaitsAgents => Some(StopBlocker::NoAgents),
             ScaleToZero::AwaitsService | ScaleToZero::WhenForced => {
                 Some(StopBlocker::NoWakingService)

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::{BoxStream, SelectAll, StreamExt};
+use k8s_openapi::api::core::v1::ObjectReference;
 use parking_lot::RwLockWriteGuard;
 use slimfaas_kube_objects::bounds;
 use slimfaas_kube_objects::client::RequestError;
@@ -43,7 +44,8 @@ use super::client::{OrphanedRecords, SleepClient};
 use super::grace_period;
 use super::overlap::{self, Overlap};
 use super::writes::SleepWrite;
-use crate::index::records::{GroupJobs, ReconcilerFindings};
+use crate::failed_writes::FailureReporter;
+use crate::index::records::{GroupJobs, ReconcilerFindings, WriteSubject};
 use crate::index::{Index, operators};
 use crate::intake::{Charged, FactPurpose};
 use crate::record_rules::{self, Echo, RecordAction, SleepObject};
@@ -62,6 +64,8 @@ const DENIED_DELAY: Duration = Duration::from_mins(1);
 /// Time for which a record outlasts its object, in seconds. A forced replacement deletes the object
 /// first, and the restore of a backup creates it last.
 const ORPHAN_SECONDS: i64 = 60;
+/// Maximum length of the API server's message in a status, in bytes.
+const MESSAGE_BYTES_MAX: usize = 600;
 /// Maximum number of skipped CronJobs that the history of a group names at a time.
 const SKIPPED_NAMES_MAX: usize = 8;
 
@@ -310,7 +314,34 @@ impl SleepReconciler {
             unmanaged_owners: index.unmanaged_owners(),
             stalled_stops: self.stops.stalled(now),
             jobs: self.collect_jobs(index, now),
+            failed_writes: self.collect_failed_writes(index),
         }
+    }
+
+    /// Describes a failed write for each function or group that has one.
+    fn collect_failed_writes(&self, index: &Index) -> BTreeMap<WriteSubject, Arc<str>> {
+        let mut texts = BTreeMap::new();
+        for (uid, failure) in self.kube.failed_writes.current() {
+            let FailureReporter::Reconciler(text) = failure.reporter else {
+                continue;
+            };
+
+            let group = match self.cron_jobs.get(&uid) {
+                Some(cron_job) => group_of(&cron_job.object, index),
+                None => None,
+            };
+            let autoscaled = index
+                .workloads
+                .with_uid(&uid)
+                .and_then(operators::pausable_target);
+            let subject = match (group, autoscaled) {
+                (Some(group), _) => WriteSubject::Group(group),
+                (None, Some(target)) => WriteSubject::Function(target.id()),
+                (None, None) => WriteSubject::Function(failure.object),
+            };
+            texts.insert(subject, text);
+        }
+        texts
     }
 
     /// Shows the outcomes of rollouts and the running Jobs in the registry.
@@ -620,6 +651,9 @@ impl SleepReconciler {
             (Ok(()), _) => tracing::info!(action = write.describe(), "reconciled"),
         }
 
+        if result.is_ok() && (write.stopped_or_restored().is_some() || write.removes_records()) {
+            self.kube.failed_writes.clear(&key);
+        }
         if let (Ok(()), SleepWrite::StartFormerVersion(..)) = (&result, &write)
             && let Some(tracker) = self.rollouts.get_mut(&key)
         {
@@ -634,9 +668,39 @@ impl SleepReconciler {
     }
 
     fn report_failure(&self, write: &SleepWrite, error: &RequestError) {
-        if !error.is_superseded() && !self.kube.permissions.report_if_request_denied(error) {
+        if error.is_superseded() {
+            return;
+        }
+        if !self.kube.permissions.report_if_request_denied(error) {
             tracing::warn!(%error, "failed to {}; will retry", write.describe());
         }
+
+        let Some(object) = write.stopped_or_restored() else {
+            return;
+        };
+        // A webhook chooses the length of its message.
+        let message = error.message();
+        let message =
+            message[..message.floor_char_boundary(MESSAGE_BYTES_MAX)].trim_end_matches('.');
+        let text = format!("Failed to {}, and will retry: {message}.", write.describe());
+
+        let reporter = FailureReporter::Reconciler(text.as_str().into());
+        let failures = &self.kube.failed_writes;
+        if failures.note(&object.uid, &object.id, reporter) {
+            self.kube.events.write_failed(reference_to(object), &text);
+        }
+    }
+}
+
+fn reference_to(object: &SleepObject) -> ObjectReference {
+    let resource = object.kind.api_resource();
+    ObjectReference {
+        api_version: Some(resource.api_version),
+        kind: Some(resource.kind),
+        namespace: Some(object.id.namespace.to_string()),
+        name: Some(object.id.name.to_string()),
+        uid: Some(object.uid.to_string()),
+        ..ObjectReference::default()
     }
 }
 

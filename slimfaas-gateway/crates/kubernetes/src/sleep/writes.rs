@@ -84,6 +84,22 @@ impl SleepWrite {
         }
     }
 
+    /// Returns the object that the write stops or restores.
+    pub(super) fn stopped_or_restored(&self) -> Option<&SleepObject> {
+        match self {
+            Self::Start(object, ..) | Self::Suspend(object) | Self::SkipAndResume(object, _) => {
+                Some(object)
+            }
+            Self::WriteRecord(..)
+            | Self::RemoveRecord(_)
+            | Self::Prune(_)
+            | Self::PostponeStart(_)
+            | Self::StartFormerVersion(..)
+            | Self::Disown(_)
+            | Self::DeletePod(_) => None,
+        }
+    }
+
     pub(super) fn removes_records(&self) -> bool {
         matches!(self, Self::RemoveRecord(_) | Self::Prune(_))
     }

@@ -8,14 +8,16 @@ use futures::stream;
 use futures::stream::{BoxStream, StreamExt};
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::core::v1::{Event as ClusterEvent, Namespace};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::runtime::watcher;
 use kube::{Api, Client, ResourceExt};
 use slimfaas_config::annotations::NamespaceAnnotations;
+use slimfaas_config::policy_kinds::{PolicyKind, ResourceScope};
 use slimfaas_kube_objects::autoscalers::AutoscalerFacts;
 use slimfaas_kube_objects::bounds;
 use slimfaas_kube_objects::budgets::BudgetFacts;
 use slimfaas_kube_objects::client::RequestError;
-use slimfaas_kube_objects::collection::{Collection, WatchEvents};
+use slimfaas_kube_objects::collection::{ApiExt as _, Collection, WatchEvents};
 use slimfaas_kube_objects::destination_rule::{self, SubsetRule};
 use slimfaas_kube_objects::extensions::{ExtensionFacts, ExtensionKind};
 use slimfaas_kube_objects::failure::StartEvent;
@@ -24,12 +26,15 @@ use slimfaas_kube_objects::kinds;
 use slimfaas_kube_objects::kinds::{KindInfo, SleepKind};
 use slimfaas_kube_objects::mesh::MeshSettings;
 use slimfaas_kube_objects::namespaces::{NamespaceSelection, WatchScope};
-use slimfaas_kube_objects::network_policy::PolicyFacts;
+use slimfaas_kube_objects::network_policy::{CompactLabels, PolicyFacts};
 use slimfaas_kube_objects::object::Uid;
+use slimfaas_kube_objects::plugin_policy::{self, PluginPolicy};
 use slimfaas_kube_objects::pod::PodFacts;
 use slimfaas_kube_objects::services::ServiceFacts;
 use slimfaas_kube_objects::watches::backoff::{ListPermission, is_unknown_kind, with_backoff};
-use slimfaas_kube_objects::watches::{WatchNotice, Watchable, api, config, dynamic_api, follow};
+use slimfaas_kube_objects::watches::{
+    WatchNotice, Watchable, api, config, dynamic_api, follow, into_changes,
+};
 use slimfaas_kube_objects::wishes::{NamespaceWishes, WISHES};
 use slimfaas_kube_objects::workload::Workload;
 use slimfaas_kube_objects::workload::claims::ClaimFacts;
@@ -70,6 +75,7 @@ pub(crate) enum Change {
     Ingress(Box<IngressFacts>),
     SubsetRule(Box<SubsetRule>),
     Policy(Box<PolicyFacts>),
+    PluginPolicy(Box<PluginPolicy>),
     Extension(Box<ExtensionFacts>),
     Notice(WatchedKind, WatchNotice),
 }
@@ -85,6 +91,7 @@ impl Charged for Change {
             }
             // A rule may name a host in any namespace.
             Self::SubsetRule(_) => FactPurpose::Caller,
+            Self::Policy(_) => FactPurpose::Egress,
             Self::Records(_) => FactPurpose::Records,
             Self::Service(service) if service.is_wake_service => FactPurpose::Restore,
             _ => FactPurpose::Evaluation,
@@ -95,6 +102,9 @@ impl Charged for Change {
         if let Self::Workload(workload) = self {
             workload.function = None;
             workload.labels.clear();
+        }
+        if let Self::Policy(policy) = self {
+            policy.reduce_to_egress();
         }
         if let Self::Pod(pod) = self {
             pod.reduce_to_caller();
@@ -118,6 +128,7 @@ impl Charged for Change {
             Self::Ingress(facts) => bounds::weight(facts),
             Self::SubsetRule(facts) => bounds::weight(facts),
             Self::Policy(facts) => bounds::weight(facts),
+            Self::PluginPolicy(facts) => bounds::weight(facts),
             Self::Namespace(_)
             | Self::NamespaceUnreadable(..)
             | Self::Extension(_)
@@ -145,24 +156,42 @@ fn workload_bytes(workload: &Workload) -> usize {
     bytes
 }
 
-/// A Namespace that the gateway's options select: its own, or one by its label or the policy.
+/// A Namespace. Policies may select any by its labels.
 pub(crate) struct NamespaceFacts {
     pub(crate) name: Arc<str>,
     pub(crate) uid: Uid,
+    pub(crate) labels: CompactLabels,
+    /// `None` unless the gateway's options select it: as its own, by its label or by the policy.
+    pub(crate) settings: Option<NamespaceSettings>,
+}
+
+/// The settings that the workloads of a selected Namespace inherit.
+pub(crate) struct NamespaceSettings {
     pub(crate) annotations: NamespaceAnnotations,
     pub(crate) mesh: MeshSettings,
     pub(crate) problems: Vec<Problem>,
 }
 
 impl NamespaceFacts {
-    fn of(name: Arc<str>, object: &Namespace) -> Box<Self> {
+    fn of(name: Arc<str>, metadata: ObjectMeta, selection: &NamespaceSelection) -> Box<Self> {
         Box::new(Self {
+            uid: metadata.uid.clone().unwrap_or_default().into(),
+            labels: CompactLabels::of_namespace(&metadata),
+            settings: selection.select(&name, metadata).map(NamespaceSettings::of),
             name,
-            uid: object.uid().unwrap_or_default().into(),
-            annotations: NamespaceAnnotations::of(object.annotations()),
-            mesh: MeshSettings::of_namespace(&object.metadata),
-            problems: NamespaceAnnotations::problems(object.annotations()),
         })
+    }
+}
+
+impl NamespaceSettings {
+    fn of(metadata: ObjectMeta) -> Self {
+        let mesh = MeshSettings::of_namespace(&metadata);
+        let annotations = metadata.annotations.unwrap_or_default();
+        Self {
+            annotations: NamespaceAnnotations::of(&annotations),
+            mesh,
+            problems: NamespaceAnnotations::problems(&annotations),
+        }
     }
 }
 
@@ -181,6 +210,7 @@ pub(crate) enum WatchedKind {
     Ingresses,
     DestinationRules,
     Policies,
+    PluginPolicies(&'static PolicyKind),
     Extensions(ExtensionKind),
 }
 
@@ -203,7 +233,8 @@ impl WatchedKind {
     pub(crate) fn is_optional(self) -> bool {
         match self {
             Self::Workloads(kind) => kind.operator_row().is_some(),
-            _ => self == Self::DestinationRules,
+            Self::DestinationRules | Self::PluginPolicies(_) => true,
+            _ => false,
         }
     }
 
@@ -218,9 +249,12 @@ impl WatchedKind {
             Self::Ingresses | Self::DestinationRules | Self::Records | Self::Wishes => {
                 is_denied(error)
             }
-            Self::Namespace | Self::Workloads(_) | Self::Pods | Self::Services | Self::Policies => {
-                false
-            }
+            Self::Namespace
+            | Self::Workloads(_)
+            | Self::Pods
+            | Self::Services
+            | Self::Policies
+            | Self::PluginPolicies(_) => false,
         }
     }
 
@@ -238,6 +272,7 @@ impl WatchedKind {
             Self::Ingresses => "ingresses",
             Self::DestinationRules => "destinationrules",
             Self::Policies => "networkpolicies",
+            Self::PluginPolicies(kind) => &kind.plural,
             Self::Extensions(kind) => kind.plural(),
         }
     }
@@ -279,9 +314,34 @@ impl WatchedKind {
                 self.follow_api(&kube.intake, api, SubsetRule::of, Change::SubsetRule)
             }
             Self::Policies => self.follow(kube, PolicyFacts::of, Change::Policy),
+            Self::PluginPolicies(kind) => self.follow_plugin_policies(kube, kind),
             Self::Extensions(kind) => follow_extensions(client, kind),
             Self::Services => self.follow(kube, ServiceFacts::of, Change::Service),
         }
+    }
+
+    fn follow_plugin_policies(
+        self,
+        kube: &KubeOrchestrator,
+        kind: &'static PolicyKind,
+    ) -> ChangeStream {
+        let resource = plugin_policy::api_resource(kind);
+        let api = dynamic_api(
+            &kube.clients.background,
+            &kube.namespaces.scope(),
+            &resource,
+        );
+        let read = move |object| PluginPolicy::of(kind, object);
+        if kind.scope == ResourceScope::Namespaced {
+            return self.follow_api(&kube.intake, api, read, Change::PluginPolicy);
+        }
+
+        // No tenant can write these, so they bypass the intake.
+        without_tenant(into_changes(
+            self.events(api.collection()),
+            move |object| read(object).map(Box::new).map(Change::PluginPolicy),
+            move |notice| Change::Notice(self, notice),
+        ))
     }
 
     fn follow<K, Facts: 'static>(
@@ -379,7 +439,7 @@ fn is_denied(error: &watcher::Error) -> bool {
 fn follow_namespaces(client: &Client, selection: &NamespaceSelection) -> ChangeStream {
     let changes = match selection.scope() {
         WatchScope::Cluster => watch_namespaces(client, selection.clone()),
-        WatchScope::Namespace(name) => poll_namespace(client, name),
+        WatchScope::Namespace(_) => poll_namespace(client, selection.clone()),
     };
     without_tenant(changes)
 }
@@ -402,12 +462,10 @@ fn without_tenant(changes: BoxStream<'static, Change>) -> ChangeStream {
         .boxed()
 }
 
-/// Watches the selected Namespaces. One that loses its label is reported as gone.
 fn watch_namespaces(client: &Client, selection: NamespaceSelection) -> BoxStream<'static, Change> {
-    let read = move |mut object: Namespace| {
-        let name = object.name_any();
-        object.metadata = selection.select(&name, object.metadata)?;
-        Some(Change::Namespace(NamespaceFacts::of(name.into(), &object)))
+    let read = move |object: Namespace| {
+        let facts = NamespaceFacts::of(object.name_any().into(), object.metadata, &selection);
+        Some(Change::Namespace(facts))
     };
 
     follow(Api::all(client.clone()), config(), read, |notice| {
@@ -417,19 +475,23 @@ fn watch_namespaces(client: &Client, selection: NamespaceSelection) -> BoxStream
 
 /// Reads a Namespace periodically. A Role can grant `get` on its own Namespace,
 /// whereas a watch would need a ClusterRole.
-fn poll_namespace(client: &Client, name: Arc<str>) -> BoxStream<'static, Change> {
+fn poll_namespace(client: &Client, selection: NamespaceSelection) -> BoxStream<'static, Change> {
     let api = Api::<Namespace>::all(client.clone());
 
     let pauses = stream::iter([Duration::ZERO]).chain(stream::repeat(NAMESPACE_PERIOD));
     pauses
         .then(tokio::time::sleep)
-        .then(move |()| read_namespace(api.clone(), Arc::clone(&name)))
+        .then(move |()| read_namespace(api.clone(), selection.clone()))
         .boxed()
 }
 
-async fn read_namespace(api: Api<Namespace>, name: Arc<str>) -> Change {
+async fn read_namespace(api: Api<Namespace>, selection: NamespaceSelection) -> Change {
+    let name = Arc::clone(&selection.own);
     match Box::pin(api.get_opt(&name)).await {
-        Ok(object) => Change::Namespace(NamespaceFacts::of(name, &object.unwrap_or_default())),
+        Ok(object) => {
+            let metadata = object.unwrap_or_default().metadata;
+            Change::Namespace(NamespaceFacts::of(name, metadata, &selection))
+        }
         Err(error) => Change::NamespaceUnreadable(Box::new(RequestError::Failed(error))),
     }
 }

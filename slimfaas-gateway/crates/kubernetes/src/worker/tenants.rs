@@ -20,8 +20,13 @@ impl KubeWorker {
             .optional_listing()
             .intersection(&ledger.readable_listing());
         let oversized = ledger.oversized_objects();
+        let lacking_policies: Vec<_> = ledger.lacking_policies().cloned().collect();
         drop(ledger);
 
+        self.kube
+            .index_mut()
+            .policies
+            .set_incomplete(&lacking_policies);
         if oversized != self.kube.index().namespaces.oversized {
             let affected = self.kube.index_mut().set_oversized(oversized);
             self.unpublished.functions.extend(affected);
@@ -48,7 +53,7 @@ impl KubeWorker {
         let mut index = self.kube.index_mut();
         log_changes(index.namespaces.listing(), &self.admitted);
         index.joining.extend(joining);
-        let affected = index.set_served(selected.clone(), self.admitted.clone());
+        let affected = index.set_served(selected, self.admitted.clone());
         self.unpublished.functions.extend(affected);
 
         let options = &self.kube.options;
@@ -57,7 +62,7 @@ impl KubeWorker {
                 namespace: options.namespace.clone(),
                 labels: index.pods.labels_of(&options.namespace, &options.pod_name),
                 ports,
-                served: selected.iter().map(ToString::to_string).collect(),
+                scope: self.kube.namespaces.scope(),
             };
             index.policies.set_gateway(gateway);
         }

@@ -1,6 +1,7 @@
 //! Access control settings, which the proxy enforces.
 
 use crate::access::path::PathPrefix;
+use crate::net::network::IpNetwork;
 
 /// The entry of a function's excluded callers that excludes every workload.
 pub const ALL_WORKLOADS: &str = "*";
@@ -127,6 +128,25 @@ impl CallerSelector {
         Self {
             namespace: namespace.to_owned(),
             workload: self.workload.clone(),
+        }
+    }
+}
+
+/// One entry of `SlimFaas/RelayedCallers`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RelayedCaller {
+    /// The pods of some workloads.
+    Workloads(CallerSelector),
+    /// All clients with an address in this network, including pods.
+    Network(IpNetwork),
+}
+
+impl RelayedCaller {
+    /// Parses a network, or a selector as [`CallerSelector::parse_relative`] does.
+    pub fn parse(text: &str) -> Option<Self> {
+        match text.parse() {
+            Ok(network) => Some(Self::Network(network)),
+            Err(_) => CallerSelector::parse_relative(text).map(Self::Workloads),
         }
     }
 }

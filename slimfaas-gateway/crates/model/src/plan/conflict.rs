@@ -481,7 +481,7 @@ pub enum Ineligible {
     #[error("the function has more than 16 Services")]
     TooManyServices,
     /// A [`Conflict::NetworkPolicy`] has the details.
-    #[error("its NetworkPolicies cannot be kept through the gateways; run `slimfaas check`")]
+    #[error("a network policy rules out the way through the gateways; `slimfaas why` names it")]
     NetworkPolicy,
     /// A [`Conflict::OversizedObject`] has the details.
     #[error("an object of its namespace is too large to read; `slimfaas why` names it")]
@@ -497,7 +497,7 @@ pub enum Ineligible {
     NoFreePort,
 }
 
-/// The reason why the gateways would not admit the same callers as NetworkPolicies do. Policies
+/// The reason why the gateways would not serve the same callers as the network does. Policies
 /// are named as `namespace/name`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PolicyConflict {
@@ -509,9 +509,9 @@ pub enum PolicyConflict {
     Unreadable(String),
     /// This policy depends on facts that the gateways lack.
     #[error(
-        "the gateway cannot evaluate the NetworkPolicy {0}; select namespaces by \
-         kubernetes.io/metadata.name, and pods only in served namespaces and by the labels of \
-         their templates, not by an ipBlock"
+        "the gateway cannot evaluate the NetworkPolicy {0}; select pods by the labels of their \
+         templates, not by an ipBlock; only a cluster-wide gateway knows the labels of other \
+         namespaces and their pods"
     )]
     NotEvaluable(String),
     /// The gateways could not forward a connection.
@@ -540,6 +540,57 @@ pub enum PolicyConflict {
         /// The range of the gateways' ports for Services.
         ports: String,
     },
+    /// A trial connection has failed, although the NetworkPolicies allow it.
+    #[error(
+        "a gateway could not connect to port {port} of its pod; allow that port to the gateways' \
+         pods in the namespace {namespace}, in {}",
+        suspect.as_ref().map_or("your firewall or network plugin".to_owned(), |name| {
+            format!("the {name} or another policy of your network plugin")
+        })
+    )]
+    Unreachable {
+        /// The port of the function's pods.
+        port: u16,
+        /// Namespace of the gateways.
+        namespace: String,
+        /// A policy that the gateways cannot read, with its kind.
+        suspect: Option<String>,
+    },
+    /// The gateways connect to a pod's primary address, whatever the family of the Service is.
+    #[error(
+        "its port {0} is open only in the pod's second IP family, and the gateways connect in the \
+         first; let the server listen in both"
+    )]
+    OtherIpFamily(u16),
+    /// The gateways would admit callers that a policy of a network plugin rejects.
+    #[error(
+        "the gateways cannot read the {policy}, and could admit callers that it rejects; name the \
+         callers, including your ingress controller, as in `kubectl annotate namespace \
+         {namespace} SlimFaas/RelayedCallers='{namespace}/*, ingress-nginx/*'`; see \
+         docs/operations/security.md#policies-of-network-plugins"
+    )]
+    CallersUnnamed {
+        /// A policy that the gateways cannot read, with its kind.
+        policy: String,
+        /// Namespace of the function.
+        namespace: String,
+    },
+    /// A policy of a network plugin may admit callers that the gateways would reject.
+    #[error(
+        "the gateways would reject callers by the NetworkPolicy {policy} that the {unread} may \
+         admit; admit those callers and the gateways to port {port} in a NetworkPolicy too"
+    )]
+    AdmitsFewer {
+        /// A NetworkPolicy of the function.
+        policy: String,
+        /// A policy that the gateways cannot read, with its kind.
+        unread: String,
+        /// The port of the function's pods.
+        port: u16,
+    },
+    /// The gateways would not relay a caller's connections.
+    #[error("SlimFaas/RelayedCallers of the Namespace does not list it")]
+    CallerUnlisted,
 }
 
 /// The reason why a pod is never frozen.

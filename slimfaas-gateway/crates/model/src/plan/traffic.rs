@@ -19,6 +19,8 @@ pub const POD_NAMES_MAX: u32 = 16;
 pub struct TrafficPath {
     /// The Services that should wake the function, ordered by name.
     pub routes: Vec<ServiceRoute>,
+    /// The ports of the pods to which the gateways would relay, if the network allowed it.
+    pub relayed_ports: BTreeSet<u16>,
 }
 
 /// One Service that should wake a function.
@@ -227,6 +229,12 @@ pub(super) fn resolve(
         ServiceSupport::Disabled => traffic.mark_all_ineligible(Ineligible::FeatureDisabled),
         ServiceSupport::NoFreePort => traffic.mark_all_ineligible(Ineligible::NoFreePort),
     }
+
+    let wake_ports = traffic.routes.iter().flat_map(|route| &route.eligibility);
+    traffic.relayed_ports = wake_ports
+        .flatten()
+        .filter_map(|port| port.pod_port)
+        .collect();
 
     // Policies apply last, and have their own conflict, which names the policy.
     let service_conflict = traffic.conflict();

@@ -57,6 +57,9 @@ pub struct WorkloadState {
     pub skipped_cron_jobs: Vec<Arc<str>>,
     /// Kinds and names of the objects in the group's namespace whose pods no gateway can stop.
     pub unmanaged_owners: Arc<[String]>,
+    /// A sentence about a stop or a restore that has failed: of the workload, of its autoscaler, or
+    /// of a CronJob in its group.
+    pub failed_write: Option<Arc<str>>,
     /// Pods of a freezable function whose node is not ready, or that do not answer after a thaw.
     /// Kubernetes replaces the former only after minutes.
     pub lost_pods: u32,

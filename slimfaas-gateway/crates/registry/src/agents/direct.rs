@@ -6,10 +6,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use slimfaas_model::agent::{PodConnections, PodWork, WorkKind};
+use slimfaas_model::agent::{NODE_CALLER, PodConnections, PodWork, UNIDENTIFIED_CALLER, WorkKind};
 use slimfaas_model::example::UseExample;
-use slimfaas_model::service::DirectConnections;
+use slimfaas_model::function::FunctionId;
 use slimfaas_model::service::switch::ClosingOutcome;
+use slimfaas_model::service::{DirectConnections, ReportedCallers};
 use slimfaas_platform::clock::Tick;
 
 use crate::agents::NODE_TTL;
@@ -151,6 +152,34 @@ impl DirectTraffic {
             .filter(|(at, _)| at.until(now) < STALE_AFTER)
             .filter_map(|(_, report)| report.example.clone())
             .max_by_key(UseExample::relevance)
+    }
+
+    /// Returns the callers of `pods` that the current reports name, including members.
+    pub fn reported_callers(&self, pods: &[Pod]) -> ReportedCallers {
+        let reports = self.pods.lock();
+        let mut callers = ReportedCallers::default();
+        for (_, report) in pods.iter().filter_map(|pod| reports.get(&*pod.name)) {
+            for caller in report.callers.iter().chain(&report.other_callers) {
+                if let Some((namespace, name)) = caller.split_once('/') {
+                    callers.workloads.insert(FunctionId::new(namespace, name));
+                }
+                callers.has_outsider |= caller == NODE_CALLER || caller == UNIDENTIFIED_CALLER;
+            }
+
+            for member in &report.members {
+                let id = FunctionId::new(&report.namespace, member);
+                callers.workloads.insert(id);
+            }
+        }
+        callers
+    }
+
+    /// Returns whether the pod of this name has accepted a connection of any caller.
+    pub fn has_answered(&self, pod: &str) -> bool {
+        let reports = self.pods.lock();
+        reports
+            .get(pod)
+            .is_some_and(|(_, report)| was_ever_used(report))
     }
 
     /// Returns the names of the members of the function's group that call one of `pods`.

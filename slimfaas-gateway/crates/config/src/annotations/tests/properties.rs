@@ -28,6 +28,7 @@ fn bad_values(key: &str) -> &'static [&'static str] {
         | "Port"
         | "OpenPorts"
         | "AllowedCallers"
+        | "RelayedCallers"
         | "Hosts"
         | "CallbackUrls"
         | "ExternalOptions"

@@ -1,6 +1,7 @@
 //! The policies of the member `shop/db`, whose port 5432 is named `sql`, and of its caller `web`.
 
 use serde_json::{Value, json};
+use slimfaas_config::annotations::{NamespaceAnnotations, RELAYED_CALLERS};
 use slimfaas_ebpf::contract::IdentityEntry;
 use slimfaas_kube_objects::decode::Decode;
 use slimfaas_kube_objects::fixtures::{decoded, outlined};
@@ -35,9 +36,9 @@ fn with_policy(app: &str, rules: &str) -> Index {
     let mut index = empty_index();
     index.policies.set_gateway(PolicyGateway {
         namespace: "gateway".to_owned(),
-        labels: PodLabels::of(&[("app".to_owned(), "gateway".to_owned())].into()),
+        labels: CompactLabels::of(&[("app".to_owned(), "gateway".to_owned())].into()),
         ports: 7000..=7999,
-        served: vec!["gateway".to_owned(), "shop".to_owned()],
+        scope: WatchScope::Cluster,
     });
 
     for name in ["db", "web"] {
@@ -85,6 +86,7 @@ fn verdict(index: &Index, address: &str, identity: Option<&IdentityEntry>) -> Po
         identity,
         function: &FunctionId::new("shop", "db"),
         port: 5432,
+        entrance: Entrance::Service,
     };
     index.check_policies(query, gateway)
 }
@@ -182,9 +184,10 @@ fn a_policy_that_the_detour_would_break_is_a_conflict() {
     check_conflict("db", "ingress: []", None);
     check_conflict("db", "ingress: [{from: [{WEB}]}]", blocks_gateway);
     check_conflict("db", "ingress: [{from: [{WEB}, {EDGE}, {GATEWAY}]}]", None);
+    check_conflict("db", "ingress: [{from: [{WEB, EDGE}, {GATEWAY}]}]", None);
     check_conflict(
-        "db",
-        "ingress: [{from: [{WEB, EDGE}, {GATEWAY}]}]",
+        "web",
+        "egress: [{to: [{ipBlock: {cidr: 10.0.0.0/8}}]}]",
         not_evaluable,
     );
     check_conflict("web", "egress: [{ports: [{port: 53}]}]", None);
@@ -411,4 +414,171 @@ fn a_namespace_cannot_escape_its_egress_policies_by_exceeding_its_budget() {
 
     assert_eq!(verdict(&index, OTHER, None), PolicyVerdict::DENY);
     assert_eq!(verdict(&index, WEB, None), PolicyVerdict::ALLOW);
+}
+
+fn labels(key: &str, value: &str) -> CompactLabels {
+    CompactLabels::of(&[(key.to_owned(), value.to_owned())].into())
+}
+
+#[test]
+fn a_namespace_is_selected_by_its_present_labels() {
+    let by_team = "ingress: [{from: [{namespaceSelector: {matchLabels: {team: a}}}, {GATEWAY}]}]";
+    let mut index = with_policy("db", by_team);
+    assert_eq!(conflict(&mut index), None);
+    assert_eq!(verdict(&index, WEB, None), PolicyVerdict::DENY);
+
+    for (team, expected) in [("a", PolicyVerdict::ALLOW), ("b", PolicyVerdict::DENY)] {
+        let before = index.policies.revision("shop");
+        let labels = labels("team", team);
+        index.policies.put_namespace(&"1".into(), "shop", labels);
+
+        assert_eq!(verdict(&index, WEB, None), expected);
+        assert_ne!(index.policies.revision("shop"), before);
+    }
+}
+
+#[test]
+fn a_gateway_of_one_namespace_cannot_evaluate_the_labels_of_others() {
+    for peer in ["WEB, EDGE", "namespaceSelector: {matchLabels: {team: a}}"] {
+        let mut index = with_policy("db", &format!("ingress: [{{from: [{{{peer}}}]}}]"));
+        let gateway = index.policies.gateway.as_mut().unwrap();
+        gateway.scope = WatchScope::Namespace("shop".into());
+
+        let expected = PolicyConflict::NotEvaluable("shop/policy".to_owned());
+        assert_eq!(conflict(&mut index), Some(expected));
+    }
+}
+
+fn db() -> FunctionId {
+    FunctionId::new("shop", "db")
+}
+
+#[test]
+fn the_trial_decides_and_the_policies_explain() {
+    use TrialOutcome::{Connected, OtherIpFamily, Refused, Unreachable};
+
+    let open = "ingress: [{}]";
+    let closed = "ingress: [{from: [{WEB}]}]";
+    for (rules, outcome, expected) in [
+        (closed, Connected, ""),
+        (closed, Refused, "shop/policy keeps the gateways from"),
+        (closed, Unreachable, "shop/policy keeps the gateways from"),
+        (open, Refused, ""),
+        (open, Unreachable, "could not connect to port 5432"),
+        (open, OtherIpFamily, "second IP family"),
+    ] {
+        let mut index = with_policy("db", rules);
+        index.policies.trials.insert(db(), [(5432, outcome)].into());
+
+        let found = conflict(&mut index).map(|conflict| conflict.to_string());
+        assert_eq!(found.is_none(), expected.is_empty(), "{found:?}");
+        assert!(found.unwrap_or_default().contains(expected), "{outcome:?}");
+    }
+}
+
+fn add_plugin_policy(index: &mut Index, namespace: Option<&str>) {
+    index.policies.put_unread(PluginPolicy {
+        uid: "plugin".into(),
+        namespace: namespace.map(str::to_owned),
+        title: "CiliumNetworkPolicy.cilium.io plugin".to_owned(),
+        generation: 1,
+    });
+    index.take_policy_changes();
+}
+
+fn name_callers(index: &mut Index, callers: &str) {
+    let annotations = [(RELAYED_CALLERS.to_owned(), callers.to_owned())].into();
+    index.set_namespace("shop", NamespaceAnnotations::of(&annotations));
+}
+
+#[test]
+fn under_a_policy_of_a_plugin_only_named_callers_are_relayed() {
+    for namespace in [Some("shop"), None] {
+        let mut index = with_policy("none", "ingress: []");
+        add_plugin_policy(&mut index, namespace);
+        let found = conflict(&mut index);
+        assert!(matches!(found, Some(PolicyConflict::CallersUnnamed { .. })));
+        assert_eq!(verdict(&index, WEB, None), PolicyVerdict::DENY);
+
+        name_callers(&mut index, "shop/web, 192.0.2.0/24");
+        assert_eq!(conflict(&mut index), None);
+        let allowed = [WEB, OTHER, EXTERNAL].map(|from| verdict(&index, from, None).is_allowed());
+        assert_eq!(allowed, [true, false, true]);
+    }
+}
+
+#[test]
+fn a_policy_of_a_plugin_concerns_no_other_namespace() {
+    let mut index = with_policy("none", "ingress: []");
+    add_plugin_policy(&mut index, Some("rival"));
+
+    assert_eq!(conflict(&mut index), None);
+    assert_eq!(verdict(&index, WEB, None), PolicyVerdict::ALLOW);
+}
+
+#[test]
+fn naming_a_caller_admits_none_that_a_standard_policy_rejects() {
+    let mut index = with_policy("db", "ingress: [{from: [{WEB}, {GATEWAY}]}]");
+    name_callers(&mut index, "shop/*");
+
+    assert_eq!(verdict(&index, WEB, None), PolicyVerdict::ALLOW);
+    assert_eq!(verdict(&index, OTHER, None), PolicyVerdict::DENY);
+}
+
+#[test]
+fn a_default_deny_beside_a_policy_of_a_plugin_is_a_conflict() {
+    let mut index = with_policy("db", "ingress: []");
+    add_plugin_policy(&mut index, Some("shop"));
+    name_callers(&mut index, "shop/*");
+
+    let found = conflict(&mut index);
+    assert!(matches!(found, Some(PolicyConflict::AdmitsFewer { .. })));
+}
+
+/// Returns the reason why the workload `tools/report` could not wake the member.
+fn obstacle_of_report(index: &Index) -> Option<PolicyConflict> {
+    let report = PolicyCaller {
+        id: FunctionId::new("tools", "report"),
+        labels: labels("app", "report"),
+        address: None,
+    };
+    let policies = &index.policies;
+    let found = policies.first_cut_off(&index.workloads, &db(), &[5432].into(), &[&report]);
+    found.map(|(_, conflict)| conflict)
+}
+
+#[test]
+fn a_caller_that_cannot_use_the_gateways_is_an_obstacle() {
+    let mut index = with_policy("none", "ingress: []");
+    let allow_egress = |index: &mut Index, namespaces: &[&str]| {
+        let key = "kubernetes.io/metadata.name";
+        let names = json!({"key": key, "operator": "In", "values": namespaces});
+        let peer = json!({"namespaceSelector": {"matchExpressions": [names]}});
+        let spec = json!({"podSelector": {}, "egress": [{"to": [peer]}]});
+        let policy = PolicyFacts::of(object("tools", "egress", &spec)).unwrap();
+        index.policies.put(policy);
+    };
+
+    allow_egress(&mut index, &["shop"]);
+    let expected = PolicyConflict::BlocksCallers {
+        policy: "tools/egress".to_owned(),
+        ports: "7000-7999".to_owned(),
+    };
+    assert_eq!(obstacle_of_report(&index), Some(expected));
+    assert_eq!(conflict(&mut index), None, "it counts once it has called");
+
+    allow_egress(&mut index, &["shop", "gateway"]);
+    assert_eq!(obstacle_of_report(&index), None);
+
+    name_callers(&mut index, "shop/*");
+    let expected = PolicyConflict::CallerUnlisted;
+    assert_eq!(obstacle_of_report(&index), Some(expected));
+}
+
+#[test]
+fn a_caller_that_is_shut_out_is_no_obstacle() {
+    let mut index = with_policy("db", "ingress: [{from: [{WEB}, {GATEWAY}]}]");
+    name_callers(&mut index, "shop/*");
+
+    assert_eq!(obstacle_of_report(&index), None);
 }

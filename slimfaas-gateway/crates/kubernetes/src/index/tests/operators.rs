@@ -1,7 +1,7 @@
 //! Members that stop through the resource of an operator.
 
 use slimfaas_config::workload_kinds;
-use slimfaas_kube_objects::network_policy::PodLabels;
+use slimfaas_kube_objects::network_policy::CompactLabels;
 use slimfaas_model::plan::{PodData, PodDrain, ScaleToZero};
 
 use super::*;
@@ -90,7 +90,7 @@ fn a_service_leads_only_to_the_pods_with_its_role() {
     }
     for (uid, role) in [("1", "replica"), ("2", "primary")] {
         index.put_pod(PodFacts {
-            labels: PodLabels::of(&[("role".to_owned(), role.to_owned())].into()),
+            labels: CompactLabels::of(&[("role".to_owned(), role.to_owned())].into()),
             ..ready_pod(uid, "Db/db", &format!("10.0.0.{uid}"))
         });
     }

@@ -14,7 +14,7 @@ use slimfaas_model::spec::UpstreamProtocol;
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_registry::pod::PodState;
 use slimfaas_registry::view::Function;
-use slimfaas_registry::{PolicyOutcome, PolicyQuery, PolicyVerdict};
+use slimfaas_registry::{Entrance, PolicyOutcome, PolicyQuery, PolicyVerdict};
 
 use super::Connection;
 use crate::authorize::role::CallerRole;
@@ -141,7 +141,12 @@ impl Connection {
 
         // A Service without a selector is a further route of a function that has routes. Within a
         // namespace, only visibility decides on routes.
-        if pod_port.is_none() && function.spec.has_routes {
+        let entrance = if pod_port.is_none() && function.spec.has_routes {
+            Entrance::Route
+        } else {
+            Entrance::Service
+        };
+        if entrance == Entrance::Route {
             let crosses_boundary = self.gateway().tenancy.isolates(&function.id.namespace)
                 && self.pod_namespace().as_ref() != Some(&function.id.namespace);
             if !crosses_boundary {
@@ -156,6 +161,7 @@ impl Connection {
             identity: self.identity.as_ref(),
             function: &function.id,
             port,
+            entrance,
         })
     }
 

@@ -1,0 +1,456 @@
+//! Decides when the way from a function's callers to its pods is examined, and remembers the callers.
+//! Pure.
+//!
+//! A caller needs two connections during a wake. A trial connection shows whether the gateway's
+//! works. The caller's own cannot be tried, so its policies are evaluated.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use slimfaas_kube_objects::object::Uid;
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::service::ReportedCallers;
+use slimfaas_platform::clock::Instant;
+
+use crate::index::policies::{PolicyCaller, PolicyRevision, TrialOutcome, TrialOutcomes};
+use crate::index::replicas::TrialPod;
+
+/// Time that a network plugin gets to apply its policies to a new pod, or a changed policy to any.
+/// An earlier trial could pass although a relay would fail.
+const ENFORCEMENT_DELAY: Duration = Duration::from_secs(10);
+/// Interval at which a failed trial is repeated, since a firewall changes without notice.
+const RETRY_INTERVAL: Duration = Duration::from_secs(30);
+/// Time after which a stop that waits for a trial gets that as its reason.
+const OVERDUE_AFTER: Duration = Duration::from_secs(30);
+/// Time for which a caller without pods is remembered, so that a daily job counts.
+const CALLER_LIFETIME: Duration = Duration::from_hours(25);
+/// Maximum number of callers that are remembered for one function, and of those of one namespace.
+const CALLERS_MAX: usize = 64;
+const CALLERS_OF_NAMESPACE_MAX: usize = 16;
+
+/// Everything for which the outcome of a trial holds.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct TrialSubject {
+    /// `None` while no Service leads to a pod.
+    pub(super) pod: Option<TrialPod>,
+    pub(super) ports: BTreeSet<u16>,
+    pub(super) policies: PolicyRevision,
+}
+
+/// The interest in the outcome of a trial.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum TrialDemand {
+    /// A connection could thaw the pod, so it waits until a stop needs it.
+    Deferred,
+    /// A stop will need it.
+    Once,
+    /// A policy keeps the function up, which a later trial may end.
+    UntilConnected,
+}
+
+#[derive(Clone, Copy)]
+enum TrialStage {
+    Waiting {
+        until: Instant,
+    },
+    Running,
+    Finished {
+        at: Instant,
+    },
+    /// Another attempt runs, and the last outcomes still hold.
+    Repeating,
+}
+
+/// The trials of one function.
+#[derive(Default)]
+pub(super) struct PathTrial {
+    current: Option<(TrialSubject, TrialStage)>,
+    /// The last outcomes, which hold until those for a new subject replace them.
+    outcomes: TrialOutcomes,
+    /// The pod had answered other callers before the trial, so something listens.
+    is_pod_in_use: bool,
+    /// Time since which an outcome has been wanted.
+    wanted_since: Option<Instant>,
+}
+
+impl PathTrial {
+    pub(super) fn outcomes(&self) -> &TrialOutcomes {
+        &self.outcomes
+    }
+
+    pub(super) fn pod(&self) -> Option<&Uid> {
+        let (subject, _) = self.current.as_ref()?;
+        Some(&subject.pod.as_ref()?.uid)
+    }
+
+    /// Returns whether a stop must wait for an outcome.
+    pub(super) fn is_pending(&self) -> bool {
+        let stage = self.current.as_ref().map(|(_, stage)| stage);
+        matches!(
+            stage,
+            Some(TrialStage::Waiting { .. } | TrialStage::Running)
+        )
+    }
+
+    pub(super) fn is_overdue(&self, now: Instant) -> bool {
+        let since = self.wanted_since.filter(|_since| self.is_pending());
+        since.is_some_and(|since| since + OVERDUE_AFTER <= now)
+    }
+
+    /// Notes that the pod has answered a caller. If it has refused the gateway on all ports, it did
+    /// not listen yet, or a firewall rejects the gateway. Another trial tells which.
+    pub(super) fn note_use(&mut self, now: Instant) {
+        let Some((_, stage)) = &mut self.current else {
+            return;
+        };
+        if self.is_pod_in_use || matches!(stage, TrialStage::Running | TrialStage::Repeating) {
+            return;
+        }
+
+        self.is_pod_in_use = true;
+        if matches!(stage, TrialStage::Finished { .. }) && are_all_refused(&self.outcomes) {
+            *stage = TrialStage::Waiting { until: now };
+        }
+    }
+
+    /// Notes the present `subject`. A new gateway trusts the ports that the leader has `published`.
+    pub(super) fn observe(
+        &mut self,
+        subject: TrialSubject,
+        published: impl Iterator<Item = u16>,
+        now: Instant,
+    ) {
+        match &self.current {
+            Some((former, _)) if *former == subject => return,
+            Some((former, _)) => {
+                // Without a pod, only the policies themselves can show that they have closed the way.
+                if subject.pod.is_none() && subject.policies != former.policies {
+                    self.outcomes.clear();
+                }
+            }
+            None => {
+                self.outcomes = published
+                    .map(|port| (port, TrialOutcome::Connected))
+                    .collect()
+            }
+        }
+
+        let stage = if subject.pod.is_none() || subject.ports.is_empty() {
+            TrialStage::Finished { at: now }
+        } else if subject.policies == PolicyRevision::NoPolicies {
+            TrialStage::Waiting { until: now }
+        } else {
+            let until = now + ENFORCEMENT_DELAY;
+            TrialStage::Waiting { until }
+        };
+        if !matches!(stage, TrialStage::Waiting { .. }) {
+            self.wanted_since = None;
+        }
+        self.current = Some((subject, stage));
+        self.is_pod_in_use = false;
+    }
+
+    /// Starts a trial if one is due, and returns its subject with the ports to try.
+    pub(super) fn start(
+        &mut self,
+        demand: TrialDemand,
+        now: Instant,
+    ) -> Option<(TrialSubject, Vec<u16>)> {
+        if demand == TrialDemand::Deferred {
+            self.wanted_since = None;
+            return None;
+        }
+        if self.is_pending() {
+            self.wanted_since.get_or_insert(now);
+        }
+
+        let (subject, stage) = self.current.as_mut()?;
+        let mut ports = Vec::from_iter(subject.ports.iter().copied());
+
+        *stage = match (*stage, demand) {
+            (TrialStage::Waiting { until }, _) if until <= now => TrialStage::Running,
+            (TrialStage::Finished { at }, TrialDemand::UntilConnected) => {
+                ports.retain(|port| self.outcomes.get(port) != Some(&TrialOutcome::Connected));
+                if now < at + RETRY_INTERVAL || subject.pod.is_none() || ports.is_empty() {
+                    return None;
+                }
+                TrialStage::Repeating
+            }
+            _ => return None,
+        };
+        Some((subject.clone(), ports))
+    }
+
+    /// Records the `outcomes` of a trial, unless its subject has changed meanwhile.
+    pub(super) fn finish(&mut self, tried: &TrialSubject, outcomes: TrialOutcomes, now: Instant) {
+        if let Some((subject, stage @ (TrialStage::Running | TrialStage::Repeating))) =
+            &mut self.current
+            && subject == tried
+        {
+            *stage = TrialStage::Finished { at: now };
+            self.outcomes.retain(|port, _| tried.ports.contains(port));
+            self.outcomes.extend(outcomes);
+            self.wanted_since = None;
+
+            if self.is_pod_in_use && are_all_refused(&self.outcomes) {
+                for outcome in self.outcomes.values_mut() {
+                    *outcome = TrialOutcome::Unreachable;
+                }
+            }
+        }
+    }
+}
+
+fn are_all_refused(outcomes: &TrialOutcomes) -> bool {
+    let is_refused = |outcome: &TrialOutcome| *outcome == TrialOutcome::Refused;
+    !outcomes.is_empty() && outcomes.values().all(is_refused)
+}
+
+/// The callers that have connected to the pods of one function.
+#[derive(Default)]
+pub(super) struct KnownCallers {
+    /// By their names as callers.
+    workloads: BTreeMap<FunctionId, KnownCaller>,
+    /// The last time at which a client that is no pod was reported.
+    outsider_seen_at: Option<Instant>,
+}
+
+struct KnownCaller {
+    pods: PolicyCaller,
+    /// The last time at which it had a pod.
+    seen_at: Instant,
+}
+
+impl KnownCallers {
+    pub(super) fn iter(&self) -> impl Iterator<Item = &PolicyCaller> {
+        self.workloads.values().map(|known| &known.pods)
+    }
+
+    pub(super) fn has_outsider(&self, now: Instant) -> bool {
+        self.outsider_seen_at
+            .is_some_and(|seen_at| now < seen_at + CALLER_LIFETIME)
+    }
+
+    /// Adds the `reported` callers, and updates all by their present pods, which `find` looks up.
+    pub(super) fn update(
+        &mut self,
+        reported: ReportedCallers,
+        find: impl Fn(&FunctionId) -> Option<PolicyCaller>,
+        now: Instant,
+    ) {
+        self.workloads
+            .retain(|_, known| now < known.seen_at + CALLER_LIFETIME);
+        if reported.has_outsider {
+            self.outsider_seen_at = Some(now);
+        }
+
+        let mut names = reported.workloads;
+        names.extend(self.workloads.keys().cloned());
+        for pods in names.iter().filter_map(find) {
+            if self.workloads.contains_key(&pods.id) || self.make_room(&pods.id.namespace, now) {
+                let known = KnownCaller { pods, seen_at: now };
+                self.workloads.insert(known.pods.id.clone(), known);
+            }
+        }
+    }
+
+    /// Returns whether a further caller of a namespace fits, if necessary in place of the one of that
+    /// namespace that has been without pods for longest.
+    fn make_room(&mut self, namespace: &str, now: Instant) -> bool {
+        let neighbours = self
+            .workloads
+            .iter()
+            .filter(|(id, _)| *id.namespace == *namespace);
+        if self.workloads.len() < CALLERS_MAX
+            && neighbours.clone().count() < CALLERS_OF_NAMESPACE_MAX
+        {
+            return true;
+        }
+
+        let ended = neighbours.filter(|(_, known)| known.seen_at < now);
+        let oldest = ended.min_by_key(|(_, known)| known.seen_at);
+        match oldest.map(|(id, _)| id.clone()) {
+            Some(id) => self.workloads.remove(&id).is_some(),
+            None => false,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use slimfaas_kube_objects::network_policy::CompactLabels;
+    use slimfaas_platform::clock;
+
+    use super::TrialDemand::{Deferred, Once, UntilConnected};
+    use super::*;
+    use crate::index::policies::TrialOutcome::{Connected, Refused, Unreachable};
+    use crate::index::replicas::TrialAddresses;
+
+    const POLICY: PolicyRevision = PolicyRevision::Digest(1);
+    const CHANGED_POLICY: PolicyRevision = PolicyRevision::Digest(2);
+
+    fn subject(pod: Option<&str>, policies: PolicyRevision) -> TrialSubject {
+        let pod = pod.map(|uid| TrialPod {
+            uid: uid.into(),
+            name: uid.into(),
+            addresses: TrialAddresses {
+                primary: [10, 0, 0, 1].into(),
+                secondary: None,
+            },
+            has_started: true,
+        });
+        TrialSubject {
+            pod,
+            ports: [80, 443].into(),
+            policies,
+        }
+    }
+
+    /// Runs the trial that is due, in which only port 80 connects. Returns the ports that it tries.
+    fn run(trial: &mut PathTrial, demand: TrialDemand, now: Instant) -> Vec<u16> {
+        let Some((subject, ports)) = trial.start(demand, now) else {
+            return Vec::new();
+        };
+        let outcome = |port| if port == 80 { Connected } else { Unreachable };
+        let outcomes = ports.iter().map(|&port| (port, outcome(port)));
+        trial.finish(&subject, outcomes.collect(), now);
+        ports
+    }
+
+    #[test]
+    fn a_trial_is_repeated_only_for_a_new_pod_or_a_changed_policy() {
+        let mut trial = PathTrial::default();
+        let mut now = clock::now();
+
+        for (pod, policies, is_tried) in [
+            (Some("a"), POLICY, true),
+            (Some("a"), POLICY, false),
+            (Some("a"), CHANGED_POLICY, true),
+            (None, CHANGED_POLICY, false),
+            (Some("b"), CHANGED_POLICY, true),
+        ] {
+            trial.observe(subject(pod, policies), [].into_iter(), now);
+            assert_eq!(trial.is_pending(), is_tried);
+            assert!(run(&mut trial, Once, now).is_empty(), "the plugin lags");
+
+            now += ENFORCEMENT_DELAY + RETRY_INTERVAL;
+            assert!(run(&mut trial, Deferred, now).is_empty());
+            assert_eq!(!run(&mut trial, Once, now).is_empty(), is_tried);
+            assert!(!trial.is_pending());
+        }
+    }
+
+    #[test]
+    fn an_obstacle_is_tried_again_without_the_ports_that_work() {
+        let mut trial = PathTrial::default();
+        let now = clock::now();
+        let subject = subject(Some("a"), PolicyRevision::NoPolicies);
+        trial.observe(subject, [].into_iter(), now);
+
+        assert_eq!(run(&mut trial, Once, now), [80, 443]);
+        assert!(run(&mut trial, UntilConnected, now).is_empty());
+        assert_eq!(run(&mut trial, UntilConnected, now + RETRY_INTERVAL), [443]);
+        assert_eq!(
+            *trial.outcomes(),
+            [(80, Connected), (443, Unreachable)].into()
+        );
+    }
+
+    #[test]
+    fn the_outcome_for_an_earlier_policy_permits_no_stop() {
+        let mut trial = PathTrial::default();
+        let now = clock::now() + ENFORCEMENT_DELAY;
+        trial.observe(subject(Some("a"), POLICY), [].into_iter(), clock::now());
+        let (tried, _) = trial.start(Once, now + ENFORCEMENT_DELAY).unwrap();
+
+        trial.observe(subject(Some("a"), CHANGED_POLICY), [].into_iter(), now);
+        trial.finish(&tried, [(80, Connected)].into(), now);
+
+        assert!(trial.is_pending() && trial.outcomes().is_empty());
+    }
+
+    #[test]
+    fn a_new_gateway_trusts_a_sleep_until_a_policy_changes() {
+        let mut trial = PathTrial::default();
+        let now = clock::now();
+
+        trial.observe(subject(None, POLICY), [80].into_iter(), now);
+        assert_eq!(*trial.outcomes(), [(80, Connected)].into());
+
+        trial.observe(subject(None, CHANGED_POLICY), [80].into_iter(), now);
+        assert!(trial.outcomes().is_empty());
+    }
+
+    #[test]
+    fn callers_outlast_their_pods_by_a_day_and_each_namespace_has_a_share() {
+        let with_pods = |id: &FunctionId| {
+            Some(PolicyCaller {
+                id: id.clone(),
+                labels: CompactLabels::default(),
+                address: None,
+            })
+        };
+        let reported = |workloads| ReportedCallers {
+            workloads,
+            has_outsider: true,
+        };
+        let mut callers = KnownCallers::default();
+        let now = clock::now();
+
+        let flood = (0..1000).map(|number| FunctionId::new("rival", &number.to_string()));
+        callers.update(reported(flood.collect()), with_pods, now);
+        callers.update(
+            reported([FunctionId::new("tools", "report")].into()),
+            with_pods,
+            now,
+        );
+        assert_eq!(callers.iter().count(), CALLERS_OF_NAMESPACE_MAX + 1);
+
+        callers.update(
+            ReportedCallers::default(),
+            |_| None,
+            now + Duration::from_hours(24),
+        );
+        assert_eq!(callers.iter().count(), CALLERS_OF_NAMESPACE_MAX + 1);
+        callers.update(ReportedCallers::default(), |_| None, now + CALLER_LIFETIME);
+        assert_eq!(callers.iter().count(), 0);
+        assert!(callers.has_outsider(now) && !callers.has_outsider(now + CALLER_LIFETIME));
+    }
+
+    #[test]
+    fn a_refusal_is_an_obstacle_only_if_it_recurs_after_the_pod_has_answered_others() {
+        for (second, expected) in [(Connected, Connected), (Refused, Unreachable)] {
+            let mut trial = PathTrial::default();
+            let now = clock::now();
+            let subject = subject(Some("a"), PolicyRevision::NoPolicies);
+            trial.observe(subject.clone(), [].into_iter(), now);
+
+            trial.start(Once, now).unwrap();
+            trial.finish(&subject, [(80, Refused), (443, Refused)].into(), now);
+            assert_eq!(trial.outcomes()[&80], Refused);
+
+            trial.note_use(now);
+            trial.start(Once, now).unwrap();
+            trial.finish(&subject, [(80, second), (443, Refused)].into(), now);
+            assert_eq!(trial.outcomes()[&80], expected);
+
+            trial.note_use(now);
+            assert!(!trial.is_pending());
+        }
+    }
+
+    #[test]
+    fn a_trial_is_overdue_if_the_policies_keep_changing() {
+        let mut trial = PathTrial::default();
+        let start = clock::now();
+
+        for seconds in 0..=OVERDUE_AFTER.as_secs() {
+            let now = start + Duration::from_secs(seconds);
+            let policies = PolicyRevision::Digest(seconds);
+            trial.observe(subject(Some("a"), policies), [].into_iter(), now);
+
+            assert!(run(&mut trial, Once, now).is_empty());
+            assert_eq!(trial.is_overdue(now), now == start + OVERDUE_AFTER);
+        }
+    }
+}

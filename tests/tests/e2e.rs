@@ -57,6 +57,7 @@ mod e2e {
     mod mesh;
     mod migration;
     mod namespaces;
+    mod networks;
     mod new_nodes;
     mod node_loss;
     mod operations;

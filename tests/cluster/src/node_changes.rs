@@ -5,10 +5,13 @@ use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand};
+use xtask::cargo::repository;
+use xtask::packages::{self, GoBuild};
 use xtask::terminal::{failure, line};
+use xtask::tools;
 
 use super::binaries::Binaries;
-use super::layout::{ClusterDir, ClusterNode, NODES_MAX, remove_dir};
+use super::layout::{ADMINISTRATOR, ClusterDir, ClusterNode, IpFamily, NODES_MAX, remove_dir};
 use super::lifecycle::{self, kubectl, lock_machine};
 use super::{cgroups, control_plane, network, node, processes};
 
@@ -30,6 +33,8 @@ pub(crate) enum NodeCommand {
     Disconnect(NodeArgument),
     /// Undo `disconnect`
     Reconnect(NodeArgument),
+    /// Enforce NetworkPolicies for the pods of a node with kube-router, until it is powered off
+    EnforcePolicies(NodeArgument),
 }
 
 #[derive(Args)]
@@ -87,6 +92,7 @@ pub(crate) fn run(dir: &ClusterDir, command: NodeCommand) -> Result<()> {
         NodeCommand::Reconnect(NodeArgument { node }) => {
             network::pass_packets(processes::find(dir, &node.name())?.id)
         }
+        NodeCommand::EnforcePolicies(NodeArgument { node }) => enforce_policies(dir, node),
     }
 }
 
@@ -156,6 +162,30 @@ fn reboot(dir: &ClusterDir, node: ClusterNode) -> Result<()> {
     // A kubelet ignores the options of its registration if its Node exists.
     let anchor = lifecycle::start_containerd(dir, node, &binaries)?;
     lifecycle::start_kubelet_and_proxy(dir, node, anchor, &binaries, &[])
+}
+
+/// Starts kube-router's controller, which is built on first use. It would rewrite the packet filter of
+/// this machine on the first node.
+fn enforce_policies(dir: &ClusterDir, node: ClusterNode) -> Result<()> {
+    ensure!(
+        IpFamily::of_cluster() == [IpFamily::V4],
+        "this version of kube-router supports only IPv4: unset SLIMFAAS_IP_FAMILIES"
+    );
+    packages::install("NetworkPolicies", || {
+        packages::missing(&[("iptables", "iptables"), ("ipset", "ipset")])
+    })?;
+    let source = repository().join("xtask/tools/netpol");
+    let binary = tools::install_go("netpol", &source, ".", GoBuild::Quick)?;
+
+    let command = vec![
+        binary.display().to_string(),
+        dir.kubeconfig(ADMINISTRATOR).display().to_string(),
+        node.name(),
+        IpFamily::V4.service_network().to_owned(),
+    ];
+    let service = node::service(node, processes::find(dir, &node.name())?.id, command);
+    processes::start(dir, &format!("{}-netpol", node.name()), &service)?;
+    Ok(())
 }
 
 /// Kills all processes of a node. Its mounts and eBPF programs vanish with them.

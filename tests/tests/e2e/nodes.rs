@@ -27,6 +27,11 @@ impl AddedNode {
         Ok(Self { name })
     }
 
+    /// Enforces NetworkPolicies for the node's pods, from a moment later.
+    pub(super) fn enforce_policies(&self) -> Result<()> {
+        node_command(&["enforce-policies", &self.name]).map(drop)
+    }
+
     /// Powers the node off and on. The API server still has the old status of the node and its pods
     /// when this returns.
     pub(super) fn reboot(&self) -> Result<()> {

@@ -25,6 +25,8 @@ const GATEWAY_IMAGE: &str = "slimfaas:0.1.0";
 /// The host name and the port of the ingress controller in the guide.
 const INGRESS_HOST: &str = "slimfaas.localhost";
 const INGRESS_PORT: u16 = 8080;
+/// Environment variable with the IP families of the test cluster.
+const IP_FAMILIES: &str = "SLIMFAAS_IP_FAMILIES";
 
 /// The headings of the guide at which tests begin or end.
 const CONTROLLER_STEP: &str = "## 2. Start an ingress controller";
@@ -78,9 +80,7 @@ fn the_quick_start_works_as_written_and_runs_the_demo() -> Result<()> {
             .try_for_each(|other| other.join().expect("following a page does not panic"))
     })?;
 
-    let (_, uninstallation) = Page::read(GUIDE)?.split(LAST_STEP)?;
-    start.follow(&uninstallation)?;
-    start.check_no_programs_left()
+    start.uninstall()
 }
 
 #[test]
@@ -163,6 +163,26 @@ impl QuickStart {
     pub(super) fn install_gateways_with(&self, values: &str) -> Result<()> {
         let command = format!("helm install --set {values} ");
         self.follow(&steps(INSTALL_STEP, FUNCTION_STEP)?.replace("helm install ", &command))
+    }
+
+    /// Runs all steps of the guide that follow the installation, one after the other.
+    pub(super) fn follow_guide_until_clean_up(&self) -> Result<()> {
+        self.follow(&steps(FUNCTION_STEP, LAST_STEP)?)
+    }
+
+    /// Runs the last step of the guide.
+    pub(super) fn uninstall(&self) -> Result<()> {
+        let (_, uninstallation) = Page::read(GUIDE)?.split(LAST_STEP)?;
+        self.follow(&uninstallation)?;
+        self.check_no_programs_left()
+    }
+
+    pub(super) fn helm(&self, arguments: &[&str]) -> Result<()> {
+        let output = Command::new(tools::find("helm")?)
+            .args(arguments)
+            .output()?;
+        ensure!(output.status.success(), "helm {arguments:?}: {output:?}");
+        Ok(())
     }
 
     /// Returns a caller of the Ingress with this `host`.
@@ -288,6 +308,9 @@ impl QuickStart {
             for shown in [5000, INGRESS_PORT] {
                 page = page.replace(&format!("{host}:{shown}"), &format!("{host}:{port}"));
             }
+        }
+        if std::env::var(IP_FAMILIES).is_ok_and(|families| families.starts_with("IPv6")) {
+            page = page.replace("$pod:8080", "[$pod]:8080");
         }
 
         let commands = self.commands.each_ref().map(PathBuf::as_path);

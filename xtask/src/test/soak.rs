@@ -63,6 +63,8 @@ pub(super) enum SoakPart {
     VmNode,
     /// Groups that sleep and wake while Karpenter removes and adds nodes; needs root
     Karpenter,
+    /// An installation on clusters with only IPv6, and with both IP families; needs root
+    IpFamilies,
 }
 
 /// Runs the given parts of the long tests, or all of them if `parts` is empty. A failed part does not
@@ -119,6 +121,17 @@ fn run_part(part: SoakPart, nextest: &Nextest) -> Result<()> {
                 "soak-karpenter",
                 &provisions,
             )
+        }
+        SoakPart::IpFamilies => {
+            let gateway = gateway_and_agent()?;
+            for families in ["IPv6", "IPv4,IPv6", "IPv6,IPv4"] {
+                let provisions = [
+                    Provision::Settings(&[("SLIMFAAS_IP_FAMILIES", families)]),
+                    Provision::Cluster(&[]),
+                ];
+                run_ignored(nextest, &gateway, "soak-ip-families", &provisions)?;
+            }
+            Ok(())
         }
     }
 }

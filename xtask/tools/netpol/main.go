@@ -1,0 +1,67 @@
+// Enforces NetworkPolicies on one node of the test cluster, with the controller that k3s embeds.
+//
+// Usage: netpol KUBECONFIG NODE SERVICE_NETWORK
+//
+// It rewrites the packet filter of its network namespace, and supports only IPv4.
+package main
+
+import (
+	"log"
+	"os"
+	"sync"
+
+	"github.com/cloudnativelabs/kube-router/v2/pkg/controllers/netpol"
+	"github.com/cloudnativelabs/kube-router/v2/pkg/healthcheck"
+	"github.com/cloudnativelabs/kube-router/v2/pkg/options"
+	"k8s.io/client-go/informers"
+	"k8s.io/client-go/kubernetes"
+	"k8s.io/client-go/tools/clientcmd"
+)
+
+func must[T any](value T, err error) T {
+	if err != nil {
+		log.Fatal(err)
+	}
+	return value
+}
+
+func main() {
+	if len(os.Args) != 4 {
+		log.Fatal("usage: netpol KUBECONFIG NODE SERVICE_NETWORK")
+	}
+	client := must(kubernetes.NewForConfig(must(clientcmd.BuildConfigFromFlags("", os.Args[1]))))
+
+	config := options.NewKubeRouterConfig()
+	config.EnableIPv4 = true
+	config.HostnameOverride = os.Args[2]
+	config.ClusterIPCIDRs = []string{os.Args[3]}
+
+	factory := informers.NewSharedInformerFactory(client, 0)
+	pods := factory.Core().V1().Pods().Informer()
+	namespaces := factory.Core().V1().Namespaces().Informer()
+	policies := factory.Networking().V1().NetworkPolicies().Informer()
+	never := make(chan struct{})
+	factory.Start(never)
+	factory.WaitForCacheSync(never)
+
+	iptables, ipsets, err := netpol.NewIPTablesHandlers(config)
+	if err != nil {
+		log.Fatal(err)
+	}
+	controller := must(netpol.NewNetworkPolicyController(
+		client, config, pods, policies, namespaces, &sync.Mutex{}, iptables, ipsets))
+	must(pods.AddEventHandler(controller.PodEventHandler))
+	must(namespaces.AddEventHandler(controller.NamespaceEventHandler))
+	must(policies.AddEventHandler(controller.NetworkPolicyEventHandler))
+
+	// The controller blocks unless its heartbeats are received.
+	heartbeats := make(chan *healthcheck.ControllerHeartbeat)
+	go func() {
+		for range heartbeats {
+		}
+	}()
+
+	var running sync.WaitGroup
+	running.Add(1)
+	controller.Run(heartbeats, never, &running)
+}

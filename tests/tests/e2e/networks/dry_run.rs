@@ -129,7 +129,10 @@ fn upgrade(testbed: &Testbed, values: &str) -> Result<()> {
         "--namespace",
         namespace,
     ];
-    Renderer::find()?.helm(&arguments, &[&format!("clusterWide=true,replicas=2,{values}")])?;
+    Renderer::find()?.helm(
+        &arguments,
+        &[&format!("clusterWide=true,replicas=2,{values}")],
+    )?;
     testbed.gateway.wait_ready("slimfaas", 2)
 }
 

@@ -198,15 +198,18 @@ fn a_callback_goes_to_the_namespace_that_has_listed_it() -> Result<()> {
 
 #[test]
 fn a_pod_of_a_namespace_that_is_not_evaluable_keeps_its_namespace() -> Result<()> {
-    let mut installation = Installation::start(&[])?;
+    let mut installation = Installation::start(&[("SlimFaas__Limits__MemoryBytes", "536870912")])?;
     let _own = installation.add_running("api.own", json!({}))?;
     let _shop = installation.add_running("api.shop", json!({}))?;
 
-    let oversized = json!({
-        "metadata": {"name": "large", "namespace": "shop", "uid": "large"},
-        "spec": {"selector": {}, "template": {"spec": {"containers": vec![json!({}); 200_000]}}},
-    });
-    installation.api.add_object("deployments", oversized);
+    // These exceed the namespace's budget for large objects.
+    let selector: Value = (0..10_000).map(|key| (format!("{key:x}"), "")).collect();
+    for number in 0..50 {
+        let name = format!("large-{number}");
+        let metadata = json!({"name": name, "namespace": "shop", "uid": name});
+        let service = json!({"metadata": metadata, "spec": {"selector": selector}});
+        installation.api.add_object("services", service);
+    }
     installation.wait("shop is not evaluable", || {
         Ok(installation.status(RIVAL, "GET /function/api.shop/")? == 503)
     })?;

@@ -5,6 +5,7 @@
 //! task of its own, and a report covers only the namespaces of that gateway's authority. No message
 //! is on the path of a thaw.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -16,10 +17,12 @@ use futures::future::join_all;
 use http::{Request, StatusCode, header};
 use http_body_util::Full;
 use parking_lot::Mutex;
+use serde::Serialize;
 use slimfaas_model::agent::{
-    Denial, GuardReport, NodeReport, PodConnections, REPORT_PATH, ReportReply,
+    Denial, GuardReport, NodeReport, PodConnections, REPORT_BYTES_MAX, REPORT_PATH, ReportReply,
 };
 use slimfaas_model::net::address::Address;
+use slimfaas_model::share::Tally;
 use slimfaas_model::spec::UpstreamProtocol;
 use slimfaas_platform::clock::Instant;
 use slimfaas_platform::net::client::ResponseBodyError;
@@ -187,6 +190,8 @@ struct ReporterState {
     recipients: BTreeMap<KnownGateway, ReportRecipient>,
     /// Expiry of the permission to freeze, by pod UID.
     permitted: BTreeMap<Arc<str>, Instant>,
+    /// The limits that reports have exceeded since the main loop last took them.
+    exceeded: ExceededLimits,
 }
 
 #[derive(Default)]
@@ -303,6 +308,11 @@ impl GatewayLink {
     /// Replaces the sample of connections and redirects.
     pub(crate) fn publish_traffic(&self, traffic: NodeTraffic) {
         self.reporter.traffic.send_replace(traffic);
+    }
+
+    /// Returns the limits that reports have exceeded since the last call.
+    pub(crate) fn take_exceeded(&self) -> ExceededLimits {
+        std::mem::take(&mut self.reporter.state.lock().exceeded)
     }
 
     /// Returns the gateways that connections may be redirected to, each with the namespaces of its
@@ -430,7 +440,7 @@ impl Reporter {
             None => Vec::new(),
         };
 
-        NodeReport {
+        let mut report = NodeReport {
             node: self.node.clone(),
             is_leaving: false,
             guards: gateway.visible(&state.guards, |guard| &guard.namespace),
@@ -440,7 +450,9 @@ impl Reporter {
             closings: gateway.visible_ids(&traffic.closings),
             handovers: gateway.visible_ids(&traffic.handovers),
             agents: state.agents,
-        }
+        };
+        state.exceeded.extend(limit_size(&mut report));
+        report
     }
 
     /// Records the gateway's reply to a report of `pods`; `None` if the exchange failed.
@@ -485,6 +497,50 @@ impl ReporterState {
         self.permitted.retain(|_, expiry| now < *expiry);
         self.permitted.keys().cloned().collect()
     }
+}
+
+/// Drops the connections and denials of the largest namespaces until a report fits its limit.
+///
+/// Tenants choose the names in a report, and a gateway would reject it for all of them. A pod whose
+/// connections are not reported is not stopped.
+fn limit_size(report: &mut NodeReport) -> ExceededLimits {
+    let mut exceeded = ExceededLimits::new();
+    let mut bytes = json_bytes(report);
+    if bytes <= REPORT_BYTES_MAX {
+        return exceeded;
+    }
+
+    let mut totals = Tally::<Arc<str>>::default();
+    for pod in &report.connections {
+        totals.add(pod.namespace.as_str().into(), json_bytes(pod));
+    }
+    for denial in &report.denials {
+        totals.add(denial.namespace.as_str().into(), json_bytes(denial));
+    }
+    let mut largest_first = Vec::from_iter(totals.iter());
+    largest_first.sort_by_key(|(_, total)| Reverse(*total));
+
+    for (namespace, total) in largest_first {
+        if bytes <= REPORT_BYTES_MAX {
+            break;
+        }
+        bytes -= total;
+        report
+            .connections
+            .retain(|pod| *pod.namespace != **namespace);
+        report
+            .denials
+            .retain(|denial| *denial.namespace != **namespace);
+        exceeded
+            .entry(AgentLimit::ReportSize)
+            .or_insert_with(|| Arc::clone(namespace));
+    }
+    exceeded
+}
+
+fn json_bytes(value: &impl Serialize) -> u64 {
+    let json = serde_json::to_vec(value).expect("a report has no map, whose keys could be invalid");
+    json.len() as u64
 }
 
 /// Returns whether a report is more than a heartbeat.
@@ -669,5 +725,39 @@ mod tests {
         assert_eq!(report.denials.len(), DENIALS_MAX);
         assert_eq!(report.denials[0].count, 2);
         assert!(take_report(&link, "shop").denials.is_empty());
+    }
+
+    #[tokio::test]
+    async fn a_tenant_with_long_names_loses_only_its_own_part_of_a_report() {
+        let link = GatewayLink::start("node".to_owned(), None);
+        let mut shared = gateway("slimfaas", "0");
+        shared.authority = ["shop".into(), "hostile".into()].into();
+        let modest = PodConnections {
+            namespace: "shop".into(),
+            ..PodConnections::default()
+        };
+        let large = PodConnections {
+            namespace: "hostile".into(),
+            members: vec!["m".repeat(253); 32],
+            other_callers: vec!["c".repeat(253); 8],
+            ..PodConnections::default()
+        };
+
+        for (large_pods, expected_pods) in [(50, 51), (109, 1)] {
+            let mut connections = vec![modest.clone()];
+            connections.extend(vec![large.clone(); large_pods]);
+            link.publish_traffic(NodeTraffic {
+                connections,
+                ..NodeTraffic::default()
+            });
+
+            let report = link.reporter.take_report(&shared, &PodReports::new());
+
+            assert!(json_bytes(&report) <= REPORT_BYTES_MAX);
+            assert_eq!(report.connections.len(), expected_pods);
+            assert_eq!(report.connections[0], modest);
+        }
+        let expected = [(AgentLimit::ReportSize, "hostile".into())];
+        assert_eq!(link.take_exceeded(), expected.into());
     }
 }

@@ -73,6 +73,9 @@ pub(crate) enum AgentLimit {
     /// Denied callers of one function in a report.
     #[error("further denied callers of a function are counted, but not named")]
     Denials,
+    /// Size of a report to a gateway.
+    #[error("the connections of the largest namespace are not reported, so its pods stay awake")]
+    ReportSize,
 }
 
 /// Limits that were exceeded, each with one of the affected namespaces.

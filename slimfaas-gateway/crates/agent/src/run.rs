@@ -530,6 +530,7 @@ impl Agent {
     fn record_limits(&mut self, now: Instant) {
         let mut exceeded = std::mem::take(&mut self.observed.exceeded);
         exceeded.extend(std::mem::take(&mut self.sampler.exceeded));
+        exceeded.extend(self.gateways.take_exceeded());
         for (limit, namespace) in self.limits.record(exceeded, now) {
             let name: &str = limit.into();
             tracing::warn!(limit = name, %namespace, consequence = %limit, "exceeded a limit");

@@ -13,6 +13,9 @@ use crate::scaling::freeze::PodReport;
 /// Path on a gateway's HTTP port that receives a [`NodeReport`].
 pub const REPORT_PATH: &str = "/agent/report";
 
+/// Maximum size of a [`NodeReport`] as JSON: enough for a thousand pods with long names.
+pub const REPORT_BYTES_MAX: u64 = 1 << 20;
+
 /// CPU usage above which a pod is busy. Idle servers use about a hundredth of a CPU or less.
 pub const BUSY_CPUS: f64 = 0.1;
 

@@ -2,7 +2,9 @@
 //! frozen.
 
 use http::Response;
-use slimfaas_model::agent::{Denial, GuardReport, NodeReport, PodConnections, ReportReply};
+use slimfaas_model::agent::{
+    Denial, GuardReport, NodeReport, PodConnections, REPORT_BYTES_MAX, ReportReply,
+};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::scaling::freeze::{MayFreeze, PodReport};
 use slimfaas_model::status::DeniedCaller;
@@ -16,9 +18,6 @@ use slimfaas_registry::wake::Wake;
 use super::message::json;
 use super::state::Api;
 use crate::merge::DROPPED_BY_GUARD;
-
-/// Maximum size of a report in bytes: enough for a thousand pods with long names.
-const REPORT_BYTES_MAX: u64 = 1 << 20;
 
 /// Answers a report if the kernel has authenticated its sender as a node agent.
 pub(super) async fn serve(

@@ -25,7 +25,7 @@ mod stream;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
-use slimfaas_config::policy_kinds::PolicyKind;
+use slimfaas_config::policy_kinds::PluginPolicyKind;
 use slimfaas_model::function::CustomKind;
 
 pub(crate) use self::finding::{Finding, Severity};
@@ -156,7 +156,7 @@ pub(crate) fn custom_kinds(objects: &[Value]) -> BTreeSet<CustomKind> {
 }
 
 /// Returns the kinds of policies that the gateways among `objects` notice, or else those of the chart.
-pub(crate) fn policy_kinds(objects: &[Value]) -> BTreeSet<PolicyKind> {
+pub(crate) fn policy_kinds(objects: &[Value]) -> BTreeSet<PluginPolicyKind> {
     let kinds: BTreeSet<_> = objects
         .iter()
         .filter_map(|object| Gateway::of(object, &BTreeMap::new(), |_, _| {}, &mut Vec::new()))

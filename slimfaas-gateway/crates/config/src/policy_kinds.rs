@@ -6,7 +6,7 @@ use crate::workload_kinds::is_name;
 
 /// A kind of network policy besides the NetworkPolicy of Kubernetes.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
-pub struct PolicyKind {
+pub struct PluginPolicyKind {
     /// API group, such as `cilium.io`.
     pub group: String,
     /// API version, such as `v2`.
@@ -34,16 +34,16 @@ pub enum ResourceScope {
     "allowed: custom resources with their scope, such as \
      cilium.io/v2/CiliumNetworkPolicy/ciliumnetworkpolicies/Namespaced"
 )]
-pub struct PolicyKindError;
+pub struct PluginPolicyKindError;
 
 /// Parses a list of `group/version/Kind/resource/Scope`.
 ///
 /// # Errors
 /// Fails at the first invalid entry.
-pub fn parse(text: &str) -> Result<Vec<PolicyKind>, PolicyKindError> {
+pub fn parse(text: &str) -> Result<Vec<PluginPolicyKind>, PluginPolicyKindError> {
     let mut kinds = Vec::new();
     for entry in entries(text) {
-        let kind = parse_entry(entry).ok_or(PolicyKindError)?;
+        let kind = parse_entry(entry).ok_or(PluginPolicyKindError)?;
         if !kinds.contains(&kind) {
             kinds.push(kind);
         }
@@ -51,7 +51,7 @@ pub fn parse(text: &str) -> Result<Vec<PolicyKind>, PolicyKindError> {
     Ok(kinds)
 }
 
-fn parse_entry(entry: &str) -> Option<PolicyKind> {
+fn parse_entry(entry: &str) -> Option<PluginPolicyKind> {
     let parts: Vec<_> = entry.split('/').map(str::to_owned).collect();
     if !parts.iter().all(|part| is_name(part)) {
         return None;
@@ -63,7 +63,7 @@ fn parse_entry(entry: &str) -> Option<PolicyKind> {
         "Cluster" => ResourceScope::Cluster,
         _ => return None,
     };
-    Some(PolicyKind {
+    Some(PluginPolicyKind {
         group,
         version,
         kind,

@@ -17,7 +17,7 @@ use slimfaas_model::net::network::IpNetwork;
 use crate::event_targets::EventTarget;
 use crate::namespace_label::NamespaceLabel;
 use crate::namespace_policy::NamespacePolicy;
-use crate::policy_kinds::PolicyKind;
+use crate::policy_kinds::PluginPolicyKind;
 use crate::url_template::{UrlError, UrlTemplates};
 use crate::{jobs, otlp};
 
@@ -34,7 +34,7 @@ pub struct Config {
     /// Custom resources that can be functions or members.
     pub workload_kinds: Vec<CustomKind>,
     /// Kinds of network policies that the gateway notices, and cannot read.
-    pub policy_kinds: Vec<PolicyKind>,
+    pub policy_kinds: Vec<PluginPolicyKind>,
     /// This gateway's name among its peers.
     pub pod_name: String,
     /// Orchestrator that runs the functions.

@@ -4,12 +4,12 @@
 //! Each kind has a language of its own, so the gateway only notices that such a policy exists.
 
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind};
-use slimfaas_config::policy_kinds::{PolicyKind, ResourceScope};
+use slimfaas_config::policy_kinds::{PluginPolicyKind, ResourceScope};
 
 use crate::object::Uid;
 
 /// Returns the API resource of a kind.
-pub fn api_resource(kind: &PolicyKind) -> ApiResource {
+pub fn api_resource(kind: &PluginPolicyKind) -> ApiResource {
     let names = GroupVersionKind::gvk(&kind.group, &kind.version, &kind.kind);
     ApiResource::from_gvk_with_plural(&names, &kind.plural)
 }
@@ -30,7 +30,7 @@ pub struct PluginPolicy {
 
 impl PluginPolicy {
     /// Extracts the facts, or returns `None` if the object lacks a required field.
-    pub fn of(kind: &PolicyKind, object: DynamicObject) -> Option<Self> {
+    pub fn of(kind: &PluginPolicyKind, object: DynamicObject) -> Option<Self> {
         let metadata = object.metadata;
         let namespace = match kind.scope {
             ResourceScope::Namespaced => Some(metadata.namespace?),

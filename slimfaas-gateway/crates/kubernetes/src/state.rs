@@ -13,7 +13,7 @@ use k8s_openapi::api::core::v1::ObjectReference;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use slimfaas_config::namespace_label::NamespaceLabel;
 use slimfaas_config::namespace_policy::NamespacePolicy;
-use slimfaas_config::policy_kinds::PolicyKind;
+use slimfaas_config::policy_kinds::PluginPolicyKind;
 use slimfaas_config::url_template::UrlTemplates;
 use slimfaas_kube_objects::client;
 use slimfaas_kube_objects::client::{ApiClients, ConnectError, RequestError};
@@ -58,7 +58,7 @@ pub struct KubeOptions {
     /// Custom resources that can be functions or members.
     pub workload_kinds: Vec<CustomKind>,
     /// Kinds of network policies that the gateway notices, and cannot read.
-    pub policy_kinds: &'static [PolicyKind],
+    pub policy_kinds: &'static [PluginPolicyKind],
     /// Opens and closes a trial connection to a pod: [`connect_by_tcp`](crate::connect_by_tcp),
     /// except in a simulation.
     pub connect: Connect,

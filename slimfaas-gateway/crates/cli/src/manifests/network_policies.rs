@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::core::v1::Namespace;
 use serde_json::{Value, json};
-use slimfaas_config::policy_kinds::{self, PolicyKind};
+use slimfaas_config::policy_kinds::{self, PluginPolicyKind};
 use slimfaas_kube_objects::namespaces::{NamespaceSelection, WatchScope};
 use slimfaas_kube_objects::network_policy::{
     CompactLabels, KnownLabels, PolicyFacts, PolicyMatch, PolicyParty, PolicyType,
@@ -79,12 +79,12 @@ pub(super) fn add_to_index(inventory: &Inventory, namespace: &str, index: &mut O
     }
 }
 
-pub(super) fn chart_policy_kinds() -> Vec<PolicyKind> {
+pub(super) fn chart_policy_kinds() -> Vec<PluginPolicyKind> {
     policy_kinds::parse(CHART_POLICY_KINDS).expect("the default is valid")
 }
 
 /// Calico's manifests name the group `projectcalico.org`, and are stored in its subdomain `crd`.
-fn is_of_kind(object: &Value, policy_kind: &PolicyKind) -> bool {
+fn is_of_kind(object: &Value, policy_kind: &PluginPolicyKind) -> bool {
     let group = group_of(object);
     kind(object) == policy_kind.kind
         && (group == policy_kind.group || Some(group) == policy_kind.group.strip_prefix("crd."))

@@ -17,7 +17,7 @@ use crate::event_targets::EventTargetError;
 use crate::jobs::JobsConfigError;
 use crate::namespace_label::NamespaceLabel;
 use crate::namespace_policy::NamespacePolicy;
-use crate::policy_kinds::PolicyKindError;
+use crate::policy_kinds::PluginPolicyKindError;
 use crate::settings::{CorsOrigins, PeerNode};
 use crate::text::{entries, quoted};
 use crate::url_template::{UrlError, is_host_byte};
@@ -93,7 +93,7 @@ pub enum OptionError {
     WorkloadKinds(#[from] WorkloadKindError),
     /// The list of the kinds of policies is invalid.
     #[error(transparent)]
-    PolicyKinds(#[from] PolicyKindError),
+    PolicyKinds(#[from] PluginPolicyKindError),
 }
 
 impl OptionError {

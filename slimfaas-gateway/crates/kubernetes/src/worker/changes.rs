@@ -12,7 +12,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::runtime::watcher;
 use kube::{Api, Client, ResourceExt};
 use slimfaas_config::annotations::NamespaceAnnotations;
-use slimfaas_config::policy_kinds::{PolicyKind, ResourceScope};
+use slimfaas_config::policy_kinds::{PluginPolicyKind, ResourceScope};
 use slimfaas_kube_objects::autoscalers::AutoscalerFacts;
 use slimfaas_kube_objects::bounds;
 use slimfaas_kube_objects::budgets::BudgetFacts;
@@ -210,7 +210,7 @@ pub(crate) enum WatchedKind {
     Ingresses,
     DestinationRules,
     Policies,
-    PluginPolicies(&'static PolicyKind),
+    PluginPolicies(&'static PluginPolicyKind),
     Extensions(ExtensionKind),
 }
 
@@ -323,7 +323,7 @@ impl WatchedKind {
     fn follow_plugin_policies(
         self,
         kube: &KubeOrchestrator,
-        kind: &'static PolicyKind,
+        kind: &'static PluginPolicyKind,
     ) -> ChangeStream {
         let resource = plugin_policy::api_resource(kind);
         let api = dynamic_api(

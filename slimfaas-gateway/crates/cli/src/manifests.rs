@@ -90,6 +90,20 @@ impl Examination {
         groups::reports_pod(&self.inventory, pod)
     }
 
+    /// Returns whether a NetworkPolicy may keep a pod from the gateways.
+    pub(crate) fn has_egress_policies(&self) -> bool {
+        network_policies::any_restricts_egress(&self.inventory)
+    }
+
+    /// Adds the cluster's pods as possible callers. No other rule examines them.
+    pub(crate) fn add_calling_pods(&mut self, pods: &[Value]) {
+        for caller in pods.iter().filter_map(network_policies::calling_pod) {
+            self.inventory
+                .calling_pods
+                .insert(caller.id.clone(), caller);
+        }
+    }
+
     /// Adds further objects of the cluster.
     pub(crate) fn extend(&mut self, objects: Vec<Value>) {
         self.inventory.extend(objects);

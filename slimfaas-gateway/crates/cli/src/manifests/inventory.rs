@@ -15,6 +15,7 @@ use slimfaas_kube_objects::kinds::KindInfo;
 use slimfaas_kube_objects::namespaces::{apply_policy, effective_labels};
 use slimfaas_kube_objects::services::ServiceFacts;
 use slimfaas_kube_objects::workload::record::RECORDS;
+use slimfaas_kubernetes::offline::PolicyCaller;
 use slimfaas_model::function::{CustomKind, FunctionId, WorkloadKind};
 use slimfaas_model::plan::AgentSupport;
 use slimfaas_model::scaling::operator::Controlled;
@@ -54,6 +55,8 @@ pub(crate) struct DataReference {
 pub(super) struct Inventory {
     pub(super) objects: Vec<Value>,
     pub(super) gateways: Vec<Gateway>,
+    /// One pod of each caller that has no workload among the objects, such as a Job or a bare pod.
+    pub(super) calling_pods: BTreeMap<FunctionId, PolicyCaller>,
     /// The `SlimFaas/…` annotations of each namespace.
     namespaces: BTreeMap<String, BTreeMap<String, String>>,
     origin: Origin,
@@ -149,6 +152,7 @@ impl Inventory {
         let mut inventory = Self {
             objects,
             gateways: Vec::new(),
+            calling_pods: BTreeMap::new(),
             namespaces,
             origin,
             by_kind: BTreeMap::new(),

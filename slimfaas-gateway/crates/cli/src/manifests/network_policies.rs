@@ -3,7 +3,7 @@
 //! Each policy that blocks a wake gets a supplement with the same `podSelector`, and only with
 //! directions that the policy isolates. A supplement therefore isolates nothing that was open. Its
 //! only peer is the gateways, which enforce the other policies on the connections that they forward.
-//! A policy of another namespace gets one if it lets its pods call a function, but not the gateways.
+//! Any other policy gets one if it lets its pods call a function, but not the gateways.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,6 +15,7 @@ use slimfaas_kube_objects::network_policy::{
     CompactLabels, KnownLabels, PolicyFacts, PolicyMatch, PolicyParty, PolicyType,
 };
 use slimfaas_kube_objects::plugin_policy::PluginPolicy;
+use slimfaas_kube_objects::pod::PodFacts;
 use slimfaas_kubernetes::offline::{OfflineIndex, PolicyCaller, PolicyGateway};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::plan::{Conflict, PolicyConflict};
@@ -126,7 +127,7 @@ pub(super) fn examine(
         index.publish(registry);
     }
 
-    let of_callers = supplements_of_callers(inventory, namespace, &gateway, index, registry);
+    let of_callers = supplements_of_callers(inventory, &gateway, index, registry);
     for supplement in supplements.iter().chain(&of_callers) {
         if let Some(manifest) = supplement.manifest(&gateway, &peer) {
             let message = format!("{}\n{manifest}", supplement.advice(inventory));
@@ -135,17 +136,54 @@ pub(super) fn examine(
     }
 }
 
-/// Returns the supplements for the policies of other namespaces, whose pods may call the functions
-/// of `target`.
+/// Returns whether any NetworkPolicy limits the connections of its pods.
+pub(super) fn any_restricts_egress(inventory: &Inventory) -> bool {
+    let mut policies = standard_policies(inventory)
+        .filter_map(typed)
+        .filter_map(PolicyFacts::of);
+    policies.any(|policy| policy.restricts_egress())
+}
+
+/// Describes a pod as a caller, unless a workload stands for it.
+pub(super) fn calling_pod(object: &Value) -> Option<PolicyCaller> {
+    let pod = PodFacts::of(&typed(object)?)?;
+    if pod.host_network || pod.owner.workload_kind().is_some() {
+        return None;
+    }
+
+    Some(PolicyCaller {
+        id: pod.owner.caller_id(),
+        labels: pod.labels,
+        address: pod.ip,
+    })
+}
+
+/// Describes the pods of an object as a caller, if it has any.
+fn as_caller(object: &Value) -> Option<PolicyCaller> {
+    if !creates_pods(object) {
+        return None;
+    }
+
+    let labels = match kind(object) {
+        "Pod" => typed(&object["metadata"]["labels"]).unwrap_or_default(),
+        _ => pod_labels(object),
+    };
+    Some(PolicyCaller {
+        id: FunctionId::new(namespace(object), name(object)),
+        labels: CompactLabels::of(&labels),
+        address: None,
+    })
+}
+
+/// Returns the supplements for the callers that no plan knows beforehand: the workloads of other
+/// namespaces, Jobs and bare pods.
 fn supplements_of_callers<'a>(
     inventory: &'a Inventory,
-    target: &str,
     gateway: &PolicyGateway,
     index: &OfflineIndex,
     registry: &Registry,
 ) -> Vec<PolicySupplement<'a>> {
     let mut supplements: Vec<_> = standard_policies(inventory)
-        .filter(|policy| namespace(policy) != target)
         .filter_map(|policy| PolicySupplement::new(policy, "slimfaas-call", gateway))
         .filter(|supplement| supplement.facts.restricts_egress())
         .collect();
@@ -158,13 +196,9 @@ fn supplements_of_callers<'a>(
     let objects = namespaces
         .iter()
         .flat_map(|name| inventory.in_namespace(name));
-    for object in objects.filter(|object| creates_pods(object)) {
-        let caller = PolicyCaller {
-            id: FunctionId::new(namespace(object), name(object)),
-            labels: CompactLabels::of(&pod_labels(object)),
-            address: None,
-        };
-
+    let pods = inventory.calling_pods.values();
+    let pods = pods.filter(|pod| namespaces.contains(&*pod.id.namespace));
+    for caller in objects.filter_map(as_caller).chain(pods.cloned()) {
         for function in view.iter() {
             let ports = &function.plan.traffic.relayed_ports;
             if let Some(conflict) = index.caller_conflict(&function.id, ports, &caller) {

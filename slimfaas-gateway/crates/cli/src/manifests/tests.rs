@@ -363,6 +363,31 @@ fn prints_a_policy_for_a_caller_that_may_reach_only_the_application() {
 }
 
 #[test]
+fn prints_a_policy_for_a_bare_pod_of_the_same_namespace() {
+    let mut objects = closed_application(json!({"ingress": [{}]}));
+    let selector = json!({"matchLabels": {"run": "debug"}});
+    let egress = json!({"podSelector": selector, "egress": [{"ports": [{"port": 80}]}]});
+    let pod = object(
+        "v1",
+        "Pod",
+        "debug",
+        json!({"containers": [{"name": "shell"}]}),
+    );
+    objects.push(with_metadata(pod, json!({"labels": {"run": "debug"}})));
+    objects.push(object(
+        "networking.k8s.io/v1",
+        "NetworkPolicy",
+        "debug",
+        egress,
+    ));
+
+    let printed = printed_policies(&objects);
+
+    let names = Vec::from_iter(printed.iter().map(|policy| &policy["metadata"]["name"]));
+    assert_eq!(names, ["debug-slimfaas-call"]);
+}
+
+#[test]
 fn names_the_annotation_that_a_policy_of_a_plugin_needs() {
     for (api_version, kind) in [
         ("cilium.io/v2", "CiliumNetworkPolicy"),

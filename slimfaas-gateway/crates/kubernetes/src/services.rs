@@ -81,7 +81,7 @@ const WATCH_BATCH_MAX: usize = 512;
 
 /// An event of the watch of EndpointSlices.
 enum SliceChange {
-    Applied(Uid, ServiceSlice),
+    Applied(Uid, Box<ServiceSlice>),
     Notice(WatchNotice),
 }
 
@@ -93,7 +93,7 @@ impl Charged for SliceChange {
     fn bytes(&self) -> usize {
         match self {
             // Each slice may name a function of its own, whose map has room for more.
-            Self::Applied(_, slice) => 4 * bounds::weight(slice),
+            Self::Applied(_, slice) => 4 * bounds::weight(&**slice),
             Self::Notice(..) => 0,
         }
     }
@@ -200,7 +200,7 @@ fn read_slice(kube: &KubeOrchestrator, object: &EndpointSlice) -> Option<SliceCh
     if !owner.accepts(object.owner_references()) {
         return None;
     }
-    Some(SliceChange::Applied(object.uid()?.into(), slice))
+    Some(SliceChange::Applied(object.uid()?.into(), Box::new(slice)))
 }
 
 impl SwitchWorker {
@@ -245,7 +245,7 @@ impl SwitchWorker {
     fn observe(&mut self, changes: Vec<SliceChange>) {
         for change in changes {
             match change {
-                SliceChange::Applied(uid, slice) => self.put_slice(uid, slice),
+                SliceChange::Applied(uid, slice) => self.put_slice(uid, *slice),
                 SliceChange::Notice(notice) => self.apply_notice(notice),
             }
         }
@@ -444,7 +444,8 @@ impl SwitchWorker {
         // Each pass finds out anew whether ports are missing.
         self.kube.index_mut().gateways.clear_port_shortage(id);
         if let Some(function) = &function {
-            self.follow_way_back(function, &mut state);
+            self.follow_callers(function, &mut state);
+            self.follow_trial(function, &mut state);
         }
         let plan = match &function {
             Some(function) if state.has_current_plan => Some(FunctionPlan::clone(&function.plan)),
@@ -461,21 +462,66 @@ impl SwitchWorker {
         if uses_services || !state.slices.is_empty() {
             self.functions.insert(id.clone(), state);
         } else {
-            self.kube.index_mut().policies.trials.remove(id);
+            let policies = &mut self.kube.index_mut().policies;
+            policies.trials.remove(id);
+            policies.caller_conflicts.remove(id);
         }
     }
 
-    /// Notes the callers of a function, starts its trial if that is due, and gives the outcomes to
-    /// its plan.
-    fn follow_way_back(&mut self, function: &Function, state: &mut SwitchedFunction) {
+    /// Notes the callers of a function, and tells its plan if one of them could not wake it.
+    fn follow_callers(&self, function: &Function, state: &mut SwitchedFunction) {
         let id = &function.id;
         let now = clock::now();
         let index = self.kube.index();
+        let listed = &function.spec.relayed_callers;
 
-        let reported = function.live.direct.reported_callers(&function.pods);
+        let mut reported = function.live.direct.reported_callers(&function.pods);
+        let recorded = state.slices.values().flat_map(|slice| &slice.callers);
+        reported.workloads.extend(recorded.cloned());
         state
             .callers
             .update(reported, |caller| index.policy_caller(caller), now);
+
+        let ports = &function.plan.traffic.relayed_ports;
+        let callers: Vec<_> = state.callers.iter().collect();
+        let cut_off = index
+            .policies
+            .first_cut_off(&index.workloads, id, ports, &callers)
+            .map(|(caller, cause)| (caller.id.clone(), cause));
+
+        let is_restricted = |caller: &FunctionId| {
+            !listed.is_empty() || index.policies.restricts_egress(&caller.namespace)
+        };
+        let first = cut_off.as_ref().map(|(caller, _)| caller);
+        state.recorded_callers = state.callers.to_record(first, is_restricted);
+
+        let is_network = |entry: &RelayedCaller| matches!(entry, RelayedCaller::Network(_));
+        let lists_only_pods = !listed.is_empty() && !listed.iter().any(is_network);
+        let conflict = match cut_off {
+            Some((caller, cause)) => Some(PolicyConflict::CallerCutOff(caller, cause.into())),
+            None if lists_only_pods && state.callers.has_outsider(now) => {
+                Some(PolicyConflict::OutsiderUnlisted)
+            }
+            None => None,
+        };
+        if index.policies.caller_conflicts.get(id) == conflict.as_ref() {
+            return;
+        }
+        drop(index);
+
+        let conflicts = &mut self.kube.index_mut().policies.caller_conflicts;
+        match conflict {
+            Some(conflict) => conflicts.insert(id.clone(), conflict),
+            None => conflicts.remove(id),
+        };
+        state.has_current_plan = false;
+    }
+
+    /// Starts the trial of a function if that is due, and gives the outcomes to its plan.
+    fn follow_trial(&mut self, function: &Function, state: &mut SwitchedFunction) {
+        let id = &function.id;
+        let now = clock::now();
+        let index = self.kube.index();
 
         let ports = function.plan.traffic.relayed_ports.iter();
         let subject = TrialSubject {
@@ -629,39 +675,7 @@ impl SwitchWorker {
                 has_ready: function.replicas_requested > 0 && ready > 0,
                 uncounted: own_nodes.counted_until(Tick::of(now)).err(),
             },
-            way_back: self.find_obstacle_to_wake(function, plan, state),
         }
-    }
-
-    /// Returns the reason why a caller might be unable to wake a function after its stop.
-    fn find_obstacle_to_wake(
-        &self,
-        function: &Function,
-        plan: &FunctionPlan,
-        state: &SwitchedFunction,
-    ) -> Option<StopBlocker> {
-        let now = clock::now();
-        let index = self.kube.index();
-        let ports = &plan.traffic.relayed_ports;
-        let callers: Vec<_> = state.callers.iter().collect();
-        let cut_off = index
-            .policies
-            .first_cut_off(&index.workloads, &function.id, ports, &callers);
-        if let Some((caller, conflict)) = cut_off {
-            return Some(StopBlocker::CallerCutOff(caller.id.clone(), conflict));
-        }
-
-        let listed = &function.spec.relayed_callers;
-        let is_network = |entry: &RelayedCaller| matches!(entry, RelayedCaller::Network(_));
-        let lists_only_pods = !listed.is_empty() && !listed.iter().any(is_network);
-        if lists_only_pods && state.callers.has_outsider(now) {
-            return Some(StopBlocker::OutsiderUnlisted);
-        }
-
-        if state.trial.is_overdue(now) {
-            return Some(StopBlocker::TrialOverdue);
-        }
-        None
     }
 
     /// Gives each target of a function a port on the gateways. If some get none, returns the plan

@@ -11,7 +11,6 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::function::FunctionId;
-use crate::plan::PolicyConflict;
 
 /// The destination of the connections to one port of the gateways.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -79,18 +78,6 @@ pub enum StopBlocker {
     /// The pod of this name may have connections.
     #[error("no agent counts the connections of pod {0}")]
     PodNotCounted(Arc<str>),
-    /// The network lets a workload call the pods, but not by way of the gateways.
-    #[error(
-        "its caller {0} could not wake it, because {1}; or ignore that caller with \
-         SlimFaas/NoWake: \"Caller:{0}\""
-    )]
-    CallerCutOff(FunctionId, PolicyConflict),
-    /// The gateways would relay only pods, and another client has connected.
-    #[error(
-        "a client that is no pod has called it, and could not wake it; add its network to \
-         SlimFaas/RelayedCallers of the Namespace"
-    )]
-    OutsiderUnlisted,
     /// No trial connection has ended since the last change of the pod or its policies.
     #[error("a gateway has yet to try a connection to its pod, under the latest network policies")]
     TrialOverdue,

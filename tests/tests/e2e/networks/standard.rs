@@ -235,6 +235,59 @@ fn pick(random: &mut Random, choices: &[Value]) -> Value {
     choices[random.below(choices.len())].clone()
 }
 
+#[test]
+fn a_caller_that_is_cut_off_during_sleep_and_after_a_restart_starts_the_group() -> Result<()> {
+    let Some(testbed) = Testbed::install("cut_off", |_| Ok(()))? else {
+        return Ok(());
+    };
+    testbed.node.enforce_policies()?;
+    let site = Site::create(&testbed, "cut", PORT)?;
+    let [_, _, partner, _] = &site.callers;
+
+    // The caller is a pod without a workload, as that of a Job or of `kubectl run` is.
+    site.tools
+        .kubectl(&["delete", "deployment/partner", "--cascade=orphan"])?;
+    site.tools.kubectl(&[
+        "delete",
+        "replicaset",
+        "--selector=app=partner",
+        "--cascade=orphan",
+    ])?;
+
+    let allow_egress = |namespaces: &[&String]| {
+        let peers = Vec::from_iter(namespaces.iter().map(|name| namespace_peer(name)));
+        let spec = json!({
+            "podSelector": app("partner"), "policyTypes": ["Egress"], "egress": [{"to": peers}],
+        });
+        enforce(
+            &site,
+            &[network_policy(&site.tools.namespace, "out", &spec)],
+        )
+    };
+    allow_egress(&[&site.shop.namespace, &testbed.gateway.namespace])?;
+    let reference = site.take_reference()?;
+    site.opt_in(&reference)?;
+    site.wait_asleep()?;
+
+    testbed
+        .gateway
+        .kubectl(&["delete", "pod", "slimfaas-0", "slimfaas-1"])?;
+    allow_egress(&[&site.shop.namespace])?;
+
+    wait("web starts, and why names the caller", TIMEOUT, || {
+        let is_named = site.why()?.contains("could not wake it, because");
+        Ok((is_named && !site.is_stopped()?).then_some(()))
+    })?;
+    wait("the caller is answered", TIMEOUT, || {
+        Ok((partner.call(site.service)? == 200).then_some(()))
+    })?;
+
+    let advice = policies_that_check_prints(&site)?;
+    ensure!(!advice.is_empty(), "check prints no policy");
+    enforce(&site, &advice)?;
+    site.check_wake(&reference)
+}
+
 /// Answers each request with the response of `web`, or with 500.
 const FRONT: &str = r"
 import http.server, urllib.request

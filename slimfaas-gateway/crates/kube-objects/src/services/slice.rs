@@ -34,9 +34,12 @@ const HEADLESS: &str = "slimfaas.io/headless";
 const CLOSING: &str = "slimfaas.io/closing";
 const READY_PODS: &str = "slimfaas.io/ready-pods";
 const HOLDS_OUTSIDERS: &str = "slimfaas.io/holds-outsiders";
+const CALLERS: &str = "slimfaas.io/callers";
 
 /// Maximum number of endpoints, and of ready pods, in a slice. A tenant may have written it.
 pub const ENDPOINTS_MAX: usize = 16;
+/// Maximum number of callers in a slice.
+pub const RECORDED_CALLERS_MAX: usize = 16;
 
 /// The content of one slice.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -72,6 +75,9 @@ pub struct ServiceSlice {
     pub ready_pods: Vec<IpAddr>,
     /// Only members of the function's group are handed over. Other callers go to the gateways.
     pub holds_outsiders: bool,
+    /// The function's known callers that a policy restricts. A new gateway could not learn them
+    /// during a sleep. None has a comma in its name.
+    pub callers: Vec<FunctionId>,
 }
 
 /// One port of a slice.
@@ -133,6 +139,7 @@ impl ServiceSlice {
             mode: SliceMode::Standby,
             ready_pods: Vec::new(),
             holds_outsiders: false,
+            callers: Vec::new(),
         }
     }
 
@@ -164,6 +171,7 @@ impl ServiceSlice {
             mode: mode_of(object),
             ready_pods: read_list(object, READY_PODS, ENDPOINTS_MAX),
             holds_outsiders: annotation(object, HOLDS_OUTSIDERS).is_some(),
+            callers: read_callers(object),
         })
     }
 
@@ -233,6 +241,7 @@ impl ServiceSlice {
             ),
             (OPERATOR_PORTS, write_list(self.operator_ports.iter())),
             (READY_PODS, write_list(self.ready_pods.iter())),
+            (CALLERS, write_list(self.callers.iter())),
         ]);
         annotations.retain(|_, text| !text.is_empty());
 
@@ -302,6 +311,18 @@ fn read_list<T: FromStr>(object: &EndpointSlice, key: &str, limit: usize) -> Vec
     let text = object.annotations().get(key).map_or("", String::as_str);
     let items = text.split(',').take(limit);
     items.filter_map(|item| item.parse().ok()).collect()
+}
+
+fn read_callers(object: &EndpointSlice) -> Vec<FunctionId> {
+    let mut callers = Vec::new();
+    for caller in read_list::<String>(object, CALLERS, RECORDED_CALLERS_MAX) {
+        if let Some((namespace, name)) = caller.split_once('/')
+            && namespace.len().max(name.len()) <= NAME_MAX
+        {
+            callers.push(FunctionId::new(namespace, name));
+        }
+    }
+    callers
 }
 
 fn read_ports(object: &EndpointSlice) -> Option<Vec<SlicePort>> {
@@ -433,6 +454,10 @@ mod tests {
             mode,
             ready_pods: vec![[10, 0, 1, 1].into(), [10, 0, 1, 2].into()],
             holds_outsiders: true,
+            callers: vec![
+                FunctionId::new("tools", "report"),
+                FunctionId::new("a", "b/c"),
+            ],
             ..ServiceSlice::new(&function, "orders-http", RoutePath::Switched, false)
         }
     }

@@ -145,6 +145,8 @@ pub(crate) struct NetworkPolicies {
     unread: UnreadPolicies,
     /// The outcomes of this gateway's trial connections. `slimfaas check` has none.
     pub(crate) trials: BTreeMap<FunctionId, TrialOutcomes>,
+    /// The reason why a known caller could not wake a function, for those that have one.
+    pub(crate) caller_conflicts: BTreeMap<FunctionId, PolicyConflict>,
 }
 
 impl NetworkPolicies {
@@ -278,7 +280,8 @@ impl NetworkPolicies {
         PolicyRevision::Digest(digest)
     }
 
-    fn restricts_egress(&self, namespace: &str) -> bool {
+    /// Returns whether a policy of the namespace limits the connections of its pods.
+    pub(crate) fn restricts_egress(&self, namespace: &str) -> bool {
         self.of(Some(namespace_digest(namespace)))
             .any(PolicyFacts::restricts_egress)
     }
@@ -563,7 +566,7 @@ impl NetworkPolicies {
         if admitted.is_empty() {
             return self.check_rejection(workload, *first_port);
         }
-        if !is_relayed(spec, &workload.id, Some(&caller.id), caller.address) {
+        if !is_relayed_workload(spec, &workload.id, &caller.id) {
             return Err(PolicyConflict::CallerUnlisted);
         }
         if self.is_unreadable(namespace_digest(&caller.id.namespace)) {
@@ -871,43 +874,42 @@ impl NetworkPolicies {
     }
 }
 
-/// Returns whether `SlimFaas/RelayedCallers` of the `function` admits a workload or its address.
-fn is_relayed(
-    spec: &FunctionSpec,
-    function: &FunctionId,
-    caller: Option<&FunctionId>,
-    address: Option<IpAddr>,
-) -> bool {
+/// Returns whether `SlimFaas/RelayedCallers` of the `function` admits a workload.
+fn is_relayed_workload(spec: &FunctionSpec, function: &FunctionId, caller: &FunctionId) -> bool {
     let matches = |entry: &RelayedCaller| match entry {
-        RelayedCaller::Workloads(selector) => {
-            caller.is_some_and(|caller| selects(selector, function, caller))
-        }
-        RelayedCaller::Network(network) => address.is_some_and(|address| network.contains(address)),
+        RelayedCaller::Workloads(selector) => selects(selector, function, caller),
+        RelayedCaller::Network(_) => false,
     };
     spec.relayed_callers.is_empty() || spec.relayed_callers.iter().any(matches)
 }
 
-/// Like [`is_relayed`], for a client that may have only an identity tag.
+/// Returns whether `SlimFaas/RelayedCallers` admits the client of a query, which may have only an
+/// identity tag or an address.
+///
+/// A network admits no pod, since one that is meant for an office may contain the whole cluster.
 fn is_relayed_client(spec: &FunctionSpec, query: PolicyQuery<'_>, pod: Option<&PodFacts>) -> bool {
-    let caller = pod.map(|pod| pod.owner.caller_id());
-    if is_relayed(spec, query.function, caller.as_ref(), Some(query.address)) {
+    let is_named =
+        pod.is_some_and(|pod| is_relayed_workload(spec, query.function, &pod.owner.caller_id()));
+    if is_named || spec.relayed_callers.is_empty() {
         return true;
     }
-    let Some(identity) = query.identity else {
-        return false;
-    };
 
-    spec.relayed_callers.iter().any(|entry| {
-        let RelayedCaller::Workloads(selector) = entry else {
-            return false;
-        };
-        let CallerSelector {
-            namespace,
-            workload,
-        } = selector.relative_to(&query.function.namespace);
-        identity.namespace == namespace_digest(&namespace)
-            && workload.is_none_or(|name| identity.name == name_digest(&namespace, &name))
-    })
+    spec.relayed_callers
+        .iter()
+        .any(|entry| match (entry, query.identity) {
+            (RelayedCaller::Workloads(selector), Some(identity)) => {
+                let CallerSelector {
+                    namespace,
+                    workload,
+                } = selector.relative_to(&query.function.namespace);
+                identity.namespace == namespace_digest(&namespace)
+                    && workload.is_none_or(|name| identity.name == name_digest(&namespace, &name))
+            }
+            (RelayedCaller::Network(network), None) => {
+                pod.is_none() && network.contains(query.address)
+            }
+            _ => false,
+        })
 }
 
 fn selects(selector: &CallerSelector, function: &FunctionId, caller: &FunctionId) -> bool {

@@ -48,6 +48,8 @@ pub(super) struct SwitchedFunction {
 
     pub(super) trial: PathTrial,
     pub(super) callers: KnownCallers,
+    /// Those of the callers that the slices should record.
+    pub(super) recorded_callers: Vec<FunctionId>,
 
     // Only the leader has the following.
     pub(super) switch: Option<Switch>,
@@ -84,8 +86,6 @@ pub(super) struct SwitchFacts {
     pub(super) scale_to_zero: ScaleToZero,
     pub(super) hold: RequestHold,
     pub(super) pods: PodSummary,
-    /// The reason why a caller might be unable to wake the function.
-    pub(super) way_back: Option<StopBlocker>,
 }
 
 /// The pods of a function, as far as the status of its Services depends on them.
@@ -263,7 +263,10 @@ impl SwitchedFunction {
 
         match facts.scale_to_zero {
             ScaleToZero::AtOnce | ScaleToZero::Harmful => None,
-            ScaleToZero::AfterSwitch => facts.way_back.clone().or(facts.pods.uncounted.clone()),
+            ScaleToZero::AfterSwitch if self.trial.is_overdue(facts.now) => {
+                Some(StopBlocker::TrialOverdue)
+            }
+            ScaleToZero::AfterSwitch => facts.pods.uncounted.clone(),
             ScaleToZero::AwaitsAgents => Some(StopBlocker::NoAgents),
             ScaleToZero::AwaitsService | ScaleToZero::WhenForced => {
                 Some(StopBlocker::NoWakingService)
@@ -370,6 +373,7 @@ impl SwitchedFunction {
         slice.role_service.clone_from(&frontend.role_service);
         slice.operator_ports = frontend.operator_ports.to_vec();
         slice.includes_unready_pods = frontend.includes_unready_pods;
+        slice.callers.clone_from(&self.recorded_callers);
 
         for port in &frontend.ports {
             if let Some(&number) = self.ports.get(&frontend.target(&facts.id, port)) {

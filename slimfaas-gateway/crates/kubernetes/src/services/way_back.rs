@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use slimfaas_kube_objects::object::Uid;
+use slimfaas_kube_objects::services::slice::RECORDED_CALLERS_MAX;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::service::ReportedCallers;
 use slimfaas_platform::clock::Instant;
@@ -226,6 +227,25 @@ impl KnownCallers {
         self.workloads.values().map(|known| &known.pods)
     }
 
+    /// Returns the callers that must outlast a restart of the gateways: the one that is `cut_off`,
+    /// and those that a change of their policies could cut off. Other callers cause no writes.
+    pub(super) fn to_record(
+        &self,
+        cut_off: Option<&FunctionId>,
+        is_restricted: impl Fn(&FunctionId) -> bool,
+    ) -> Vec<FunctionId> {
+        let known = self.workloads.keys();
+        let further = known.filter(|caller| Some(*caller) != cut_off && is_restricted(caller));
+
+        cut_off
+            .into_iter()
+            .chain(further)
+            .filter(|caller| !caller.name.contains(','))
+            .take(RECORDED_CALLERS_MAX)
+            .cloned()
+            .collect()
+    }
+
     pub(super) fn has_outsider(&self, now: Instant) -> bool {
         self.outsider_seen_at
             .is_some_and(|seen_at| now < seen_at + CALLER_LIFETIME)
@@ -405,6 +425,14 @@ mod tests {
             now,
         );
         assert_eq!(callers.iter().count(), CALLERS_OF_NAMESPACE_MAX + 1);
+
+        let report = FunctionId::new("tools", "report");
+        let recorded = callers.to_record(Some(&report), |_caller| true);
+        assert_eq!(
+            (recorded.len(), &recorded[0]),
+            (RECORDED_CALLERS_MAX, &report)
+        );
+        assert_eq!(callers.to_record(None, |_caller| false), []);
 
         callers.update(
             ReportedCallers::default(),

@@ -137,7 +137,7 @@ impl CallerSelector {
 pub enum RelayedCaller {
     /// The pods of some workloads.
     Workloads(CallerSelector),
-    /// All clients with an address in this network, including pods.
+    /// The clients in this network that are no pods.
     Network(IpNetwork),
 }
 

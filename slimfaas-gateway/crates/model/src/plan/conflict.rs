@@ -1,5 +1,6 @@
 //! The reasons why a feature does not work as configured. Each message names its remedy.
 
+use crate::function::FunctionId;
 use crate::problem::Problem;
 
 /// The remedies for a [`ClaimRisk`](super::ClaimRisk).
@@ -146,9 +147,9 @@ pub enum Conflict {
     Operated(String),
     /// A wake needs the API server, which needs the function as a webhook or an APIService.
     #[error(
-        "it stays up, because the API server calls it for the {0}, and a wake needs the API \
-         server; if the cluster works and can start it while it is stopped, confirm that with \
-         SlimFaas/SafeToStop: \"true\" on the workload"
+        "it stays up, and so does its idle group, because the API server calls it for the {0}, and \
+         a wake needs the API server; if the cluster works and can start it while it is stopped, \
+         confirm that with SlimFaas/SafeToStop: \"true\" on the workload"
     )]
     CalledByApiServer(String),
     /// The unread object could be a Service or a policy that the gateways would have to stand in for.
@@ -591,6 +592,18 @@ pub enum PolicyConflict {
     /// The gateways would not relay a caller's connections.
     #[error("SlimFaas/RelayedCallers of the Namespace does not list it")]
     CallerUnlisted,
+    /// The network lets a workload call the pods, but not by way of the gateways.
+    #[error(
+        "its caller {0} could not wake it, because {1}; or ignore that caller with \
+         SlimFaas/NoWake: \"Caller:{0}\""
+    )]
+    CallerCutOff(FunctionId, Box<PolicyConflict>),
+    /// The gateways would relay only pods, and another client has connected.
+    #[error(
+        "a client that is no pod has called it, and could not wake it; add its network to \
+         SlimFaas/RelayedCallers of the Namespace"
+    )]
+    OutsiderUnlisted,
 }
 
 /// The reason why a pod is never frozen.

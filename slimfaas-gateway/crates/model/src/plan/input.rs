@@ -23,6 +23,8 @@ pub struct PlanInput<'a> {
     pub autoscaler: Option<&'a Autoscaler>,
     /// The ports of the pods whose NetworkPolicies rule out a detour through the gateways.
     pub policy_conflicts: &'a [(u16, PolicyConflict)],
+    /// The reason why one of the function's known callers could not wake it.
+    pub caller_conflict: Option<&'a PolicyConflict>,
     /// The kind and the name of an object by which the API server calls the function, unless the
     /// owner has consented to a stop.
     pub api_extension: Option<&'a str>,
@@ -48,6 +50,7 @@ impl<'a> PlanInput<'a> {
             is_group_unreachable: false,
             autoscaler: None,
             policy_conflicts: &[],
+            caller_conflict: None,
             api_extension: None,
             oversized_object: None,
             gateway_mesh: None,

@@ -21,8 +21,8 @@ pub struct SleepMethod {
     pub release_percent: u8,
     /// The condition for stopping the last pod.
     pub scale_to_zero: ScaleToZero,
-    /// Some client could not wake this member, or a mesh hides its use. Its whole group therefore
-    /// runs unless a stop is forced.
+    /// Some client could not wake this member, a mesh hides its use, or the API server calls it. Its
+    /// whole group therefore runs unless a stop is forced.
     pub keeps_group_up: bool,
     /// `SlimFaas/ReplicasMin` keeps a pod at all times, so no client has to wake the function.
     pub has_minimum: bool,
@@ -101,10 +101,11 @@ pub(super) fn resolve(
     let freezes = resolve_freezing(input, workload, conflicts);
     let release_percent = resolve_release_percent(input, workload, conflicts);
 
+    let is_member = input.spec.group.is_some();
     let mut scale_to_zero = resolve_scale_to_zero(input, traffic, conflicts);
     // One consent accepts this and a loss of data, so neither conflict may hide the other.
     if let Some(extension) = input.api_extension
-        && !has_minimum
+        && (is_member || !has_minimum)
     {
         conflicts.push(Conflict::CalledByApiServer(extension.to_owned()));
         scale_to_zero = ScaleToZero::Harmful;
@@ -116,11 +117,13 @@ pub(super) fn resolve(
 
     let is_behind_mesh = input.replica_mesh.is_some() || traffic.has_subsets();
     let is_unwakeable = scale_to_zero == ScaleToZero::WhenForced && !has_minimum;
+    // A webhook may need any member for its answer, whose pod could then never be created.
+    let may_block_wakes = input.api_extension.is_some();
     SleepMethod {
         freezes,
         release_percent,
         scale_to_zero,
-        keeps_group_up: (is_behind_mesh || is_unwakeable) && input.spec.group.is_some(),
+        keeps_group_up: is_member && (is_behind_mesh || is_unwakeable || may_block_wakes),
         has_minimum,
         has_claim: workload.pod.has_claim,
         claim_risk: workload.claim_risk,
@@ -338,6 +341,12 @@ fn resolve_scale_to_zero(
         return ScaleToZero::AwaitsService;
     }
     if traffic.first_ineligible().is_some() {
+        return ScaleToZero::WhenForced;
+    }
+    if let Some(conflict) = input.caller_conflict
+        && traffic.is_switched()
+    {
+        conflicts.push(Conflict::NetworkPolicy(conflict.clone()));
         return ScaleToZero::WhenForced;
     }
 

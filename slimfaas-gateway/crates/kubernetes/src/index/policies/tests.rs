@@ -1,12 +1,13 @@
 //! The policies of the member `shop/db`, whose port 5432 is named `sql`, and of its caller `web`.
 
 use serde_json::{Value, json};
-use slimfaas_config::annotations::{NamespaceAnnotations, RELAYED_CALLERS};
+use slimfaas_config::annotations::{NamespaceAnnotations, RELAYED_CALLERS, SAFE_TO_STOP};
 use slimfaas_ebpf::contract::IdentityEntry;
 use slimfaas_kube_objects::decode::Decode;
+use slimfaas_kube_objects::extensions::ExtensionFacts;
 use slimfaas_kube_objects::fixtures::{decoded, outlined};
 use slimfaas_kube_objects::services::ServiceFacts;
-use slimfaas_model::plan::Conflict;
+use slimfaas_model::plan::{Conflict, ScaleToZero};
 use slimfaas_registry::listing::{Excess, ListState};
 
 use super::*;
@@ -508,6 +509,18 @@ fn under_a_policy_of_a_plugin_only_named_callers_are_relayed() {
 }
 
 #[test]
+fn a_listed_network_admits_no_pod() {
+    let mut index = with_policy("none", "ingress: []");
+    name_callers(&mut index, "shop/web, 0.0.0.0/0");
+
+    let allowed = [WEB, OTHER, EXTERNAL].map(|from| verdict(&index, from, None).is_allowed());
+
+    assert_eq!(allowed, [true, false, true]);
+    let expected = PolicyConflict::CallerUnlisted;
+    assert_eq!(obstacle_of_report(&index), Some(expected));
+}
+
+#[test]
 fn a_policy_of_a_plugin_concerns_no_other_namespace() {
     let mut index = with_policy("none", "ingress: []");
     add_plugin_policy(&mut index, Some("rival"));
@@ -581,4 +594,53 @@ fn a_caller_that_is_shut_out_is_no_obstacle() {
     name_callers(&mut index, "shop/*");
 
     assert_eq!(obstacle_of_report(&index), None);
+}
+
+/// Returns an index in which nothing keeps the member from sleeping.
+fn with_stoppable_member() -> Index {
+    let mut index = with_policy("none", "ingress: []");
+    let annotations = [("SlimFaas/Group", "shop"), (SAFE_TO_STOP, "true")]
+        .map(|(key, value)| (key.to_owned(), value.to_owned()))
+        .into();
+    index.set_namespace("shop", NamespaceAnnotations::of(&annotations));
+
+    let plan = index.plan(&db()).unwrap();
+    assert_eq!(
+        plan.sleep.scale_to_zero,
+        ScaleToZero::AfterSwitch,
+        "{plan:?}"
+    );
+    index
+}
+
+#[test]
+fn a_caller_that_is_cut_off_starts_a_sleeping_group() {
+    let mut index = with_stoppable_member();
+    let conflict = PolicyConflict::OutsiderUnlisted;
+
+    index
+        .policies
+        .caller_conflicts
+        .insert(db(), conflict.clone());
+
+    let plan = index.plan(&db()).unwrap();
+    assert!(plan.sleep.keeps_group_up);
+    assert!(plan.conflicts.contains(&Conflict::NetworkPolicy(conflict)));
+    assert!(plan.traffic.is_switched(), "its slices record the callers");
+}
+
+#[test]
+fn a_member_that_the_api_server_calls_keeps_its_group_up() {
+    let mut index = with_stoppable_member();
+    let webhook = ExtensionFacts {
+        uid: "webhook".into(),
+        title: "MutatingWebhookConfiguration policy".to_owned(),
+        services: [db()].into(),
+    };
+
+    index.set_extension(&"webhook".into(), Some(webhook));
+
+    let sleep = index.plan(&db()).unwrap().sleep;
+    assert_eq!(sleep.scale_to_zero, ScaleToZero::Harmful);
+    assert!(sleep.keeps_group_up);
 }

@@ -150,7 +150,6 @@ impl Fixture {
                 has_ready: self.index.replicas(&id()).has_service_endpoint(),
                 uncounted: None,
             },
-            way_back: None,
         };
         self.state.track(&facts, |_| self.agents_confirm);
         facts

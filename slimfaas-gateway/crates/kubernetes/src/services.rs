@@ -495,8 +495,8 @@ impl SwitchWorker {
         let first = cut_off.as_ref().map(|(caller, _)| caller);
         state.recorded_callers = state.callers.to_record(first, is_restricted);
 
-        let is_network = |entry: &RelayedCaller| matches!(entry, RelayedCaller::Network(_));
-        let lists_only_pods = !listed.is_empty() && !listed.iter().any(is_network);
+        let names_pods = |entry: &RelayedCaller| matches!(entry, RelayedCaller::Workloads(_));
+        let lists_only_pods = !listed.is_empty() && listed.iter().all(names_pods);
         let conflict = match cut_off {
             Some((caller, cause)) => Some(PolicyConflict::CallerCutOff(caller, cause.into())),
             None if lists_only_pods && state.callers.has_outsider(now) => {

@@ -24,7 +24,7 @@ const NONROOT: u32 = 65532;
 
 /// Without a list, nothing would sleep under a cluster-wide policy of a network plugin. The test
 /// does not know the ingress controller, and its servers hold nothing to protect.
-const ALL_CALLERS: &str = "0.0.0.0/0, ::/0";
+const ALL_CALLERS: &str = "*";
 
 const GROUP_NAME: &str = "test";
 const VOLUME_PATH: &str = "/data";

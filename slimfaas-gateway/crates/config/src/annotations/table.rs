@@ -346,7 +346,7 @@ pub(super) const ANNOTATIONS: &[Annotation] = &[
     },
     Annotation {
         name: group::RELAYED_CALLERS,
-        allowed: "up to 16 comma-separated [callers](#callers), or networks such as `192.0.2.0/24`",
+        allowed: "up to 16 comma-separated [callers](#callers), networks such as `192.0.2.0/24`, or `*`",
         default: "empty",
         doc: "Only on a Namespace. The only callers whose connections to its Services the gateways \
               accept during sleep. It is required under a \

@@ -879,6 +879,7 @@ fn is_relayed_workload(spec: &FunctionSpec, function: &FunctionId, caller: &Func
     let matches = |entry: &RelayedCaller| match entry {
         RelayedCaller::Workloads(selector) => selects(selector, function, caller),
         RelayedCaller::Network(_) => false,
+        RelayedCaller::Everyone => true,
     };
     spec.relayed_callers.is_empty() || spec.relayed_callers.iter().any(matches)
 }
@@ -908,7 +909,8 @@ fn is_relayed_client(spec: &FunctionSpec, query: PolicyQuery<'_>, pod: Option<&P
             (RelayedCaller::Network(network), None) => {
                 pod.is_none() && network.contains(query.address)
             }
-            _ => false,
+            (RelayedCaller::Everyone, _) => true,
+            (RelayedCaller::Workloads(_), None) | (RelayedCaller::Network(_), Some(_)) => false,
         })
 }
 

@@ -139,11 +139,16 @@ pub enum RelayedCaller {
     Workloads(CallerSelector),
     /// The clients in this network that are no pods.
     Network(IpNetwork),
+    /// All callers, written as `*`.
+    Everyone,
 }
 
 impl RelayedCaller {
-    /// Parses a network, or a selector as [`CallerSelector::parse_relative`] does.
+    /// Parses `*`, a network, or a selector as [`CallerSelector::parse_relative`] does.
     pub fn parse(text: &str) -> Option<Self> {
+        if text == "*" {
+            return Some(Self::Everyone);
+        }
         match text.parse() {
             Ok(network) => Some(Self::Network(network)),
             Err(_) => CallerSelector::parse_relative(text).map(Self::Workloads),

@@ -521,6 +521,18 @@ fn a_listed_network_admits_no_pod() {
 }
 
 #[test]
+fn an_owner_may_name_all_callers() {
+    let mut index = with_policy("none", "ingress: []");
+    add_plugin_policy(&mut index, None);
+    name_callers(&mut index, "*");
+
+    let allowed = [WEB, OTHER, EXTERNAL].map(|from| verdict(&index, from, None).is_allowed());
+
+    assert_eq!(allowed, [true; 3]);
+    assert_eq!(obstacle_of_report(&index), None);
+}
+
+#[test]
 fn a_policy_of_a_plugin_concerns_no_other_namespace() {
     let mut index = with_policy("none", "ingress: []");
     add_plugin_policy(&mut index, Some("rival"));

@@ -140,14 +140,9 @@ async fn check_cluster(arguments: &CheckArguments) -> Result<CheckReport> {
     let namespace = options.namespace.as_deref().unwrap_or_default();
     let objects = std::mem::take(&mut listing.objects);
     let mut examination = Examination::new(objects, Origin::Cluster, namespace, arguments.groups());
-    if examination.has_egress_policies() {
-        cluster.add_pods(|_pod| true, &mut listing).await?;
-        examination.add_calling_pods(&std::mem::take(&mut listing.objects));
-    }
-    if arguments.as_group {
-        cluster
-            .add_pods(|pod| examination.reports_pod(pod), &mut listing)
-            .await?;
+    if examination.needs_pods() {
+        cluster.add_pods(&mut listing).await?;
+        examination.add_pods(std::mem::take(&mut listing.objects));
     }
     cluster
         .add_referenced(examination.data_references(), &mut listing)

@@ -339,21 +339,13 @@ impl RemoteCluster {
         Ok(())
     }
 
-    /// Adds those pods to `found` for which `is_wanted` holds.
+    /// Adds the pods to `found`.
     ///
     /// # Errors
     /// Fails if the API server does not respond.
-    pub(crate) async fn add_pods(
-        &self,
-        is_wanted: impl Fn(&Value) -> bool,
-        found: &mut ClusterObjects,
-    ) -> Result<(), RemoteError> {
+    pub(crate) async fn add_pods(&self, found: &mut ClusterObjects) -> Result<(), RemoteError> {
         let resource = resource("", "v1", "Pod");
-        let mut pods = self.list_selected(&resource).await?;
-        if let Some(pods) = &mut pods {
-            pods.retain(|pod| is_wanted(&typed_object(&resource, pod)));
-        }
-        found.add(&resource, pods);
+        found.add(&resource, self.list_selected(&resource).await?);
         Ok(())
     }
 

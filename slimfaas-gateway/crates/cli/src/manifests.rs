@@ -85,22 +85,25 @@ impl Examination {
         self.inventory.data_references()
     }
 
-    /// Returns whether the preview names a pod, which it does if no other object stands for it.
-    pub(crate) fn reports_pod(&self, pod: &Value) -> bool {
-        groups::reports_pod(&self.inventory, pod)
+    /// Returns whether a rule reads the cluster's pods: for a preview, or because a NetworkPolicy
+    /// may keep one from the gateways.
+    pub(crate) fn needs_pods(&self) -> bool {
+        self.groups == NamespaceGroups::Assumed
+            || network_policies::any_restricts_egress(&self.inventory)
     }
 
-    /// Returns whether a NetworkPolicy may keep a pod from the gateways.
-    pub(crate) fn has_egress_policies(&self) -> bool {
-        network_policies::any_restricts_egress(&self.inventory)
-    }
-
-    /// Adds the cluster's pods as possible callers. No other rule examines them.
-    pub(crate) fn add_calling_pods(&mut self, pods: &[Value]) {
+    /// Adds the cluster's pods as possible callers. A preview also names those for which no other
+    /// object stands.
+    pub(crate) fn add_pods(&mut self, mut pods: Vec<Value>) {
         for caller in pods.iter().filter_map(network_policies::calling_pod) {
             self.inventory
                 .calling_pods
                 .insert(caller.id.clone(), caller);
+        }
+
+        if self.groups == NamespaceGroups::Assumed {
+            pods.retain(|pod| groups::reports_pod(&self.inventory, pod));
+            self.inventory.extend(pods);
         }
     }
 

@@ -32,7 +32,6 @@ use slimfaas_kube_objects::services::slice;
 use slimfaas_kube_objects::services::slice::ServiceSlice;
 use slimfaas_kube_objects::watches;
 use slimfaas_kube_objects::watches::WatchNotice;
-use slimfaas_model::access::visibility::RelayedCaller;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::plan::{
     AgentSupport, Conflict, FunctionPlan, PolicyConflict, RoutePath, ScaleToZero,
@@ -55,7 +54,7 @@ use self::way_back::{TrialDemand, TrialSubject};
 use crate::index::Index;
 use crate::index::addresses::FunctionAddresses;
 use crate::index::gateways::{GatewayEndpoints, gateway_endpoints};
-use crate::index::policies::TrialOutcomes;
+use crate::index::policies::{TrialOutcomes, WayBack};
 use crate::intake::{Charged, FactPurpose};
 use crate::slice_owner::SliceOwner;
 use crate::state::KubeOrchestrator;
@@ -444,8 +443,7 @@ impl SwitchWorker {
         // Each pass finds out anew whether ports are missing.
         self.kube.index_mut().gateways.clear_port_shortage(id);
         if let Some(function) = &function {
-            self.follow_callers(function, &mut state);
-            self.follow_trial(function, &mut state);
+            self.follow_way_back(function, &mut state);
         }
         let plan = match &function {
             Some(function) if state.has_current_plan => Some(FunctionPlan::clone(&function.plan)),
@@ -462,18 +460,35 @@ impl SwitchWorker {
         if uses_services || !state.slices.is_empty() {
             self.functions.insert(id.clone(), state);
         } else {
-            let policies = &mut self.kube.index_mut().policies;
-            policies.trials.remove(id);
-            policies.caller_conflicts.remove(id);
+            self.kube.index_mut().policies.ways_back.remove(id);
         }
     }
 
-    /// Notes the callers of a function, and tells its plan if one of them could not wake it.
-    fn follow_callers(&self, function: &Function, state: &mut SwitchedFunction) {
+    /// Examines the way from a function's callers to its pods, and gives the findings to its plan.
+    fn follow_way_back(&mut self, function: &Function, state: &mut SwitchedFunction) {
         let id = &function.id;
+        let caller_conflict = self.follow_callers(function, state);
+        self.follow_trial(function, state);
+
+        let way_back = WayBack {
+            trial: state.trial.outcomes().clone(),
+            caller_conflict,
+        };
+        if self.kube.index().policies.ways_back.get(id) != Some(&way_back) {
+            let ways_back = &mut self.kube.index_mut().policies.ways_back;
+            ways_back.insert(id.clone(), way_back);
+            state.has_current_plan = false;
+        }
+    }
+
+    /// Notes the callers of a function. Returns the reason why one of them could not wake it.
+    fn follow_callers(
+        &self,
+        function: &Function,
+        state: &mut SwitchedFunction,
+    ) -> Option<PolicyConflict> {
         let now = clock::now();
         let index = self.kube.index();
-        let listed = &function.spec.relayed_callers;
 
         let mut reported = function.live.direct.reported_callers(&function.pods);
         let recorded = state.slices.values().flat_map(|slice| &slice.callers);
@@ -482,42 +497,12 @@ impl SwitchWorker {
             .callers
             .update(reported, |caller| index.policy_caller(caller), now);
 
-        let ports = &function.plan.traffic.relayed_ports;
-        let callers: Vec<_> = state.callers.iter().collect();
-        let cut_off = index
-            .policies
-            .first_cut_off(&index.workloads, id, ports, &callers)
-            .map(|(caller, cause)| (caller.id.clone(), cause));
-
-        let is_restricted = |caller: &FunctionId| {
-            !listed.is_empty() || index.policies.restricts_egress(&caller.namespace)
-        };
-        let first = cut_off.as_ref().map(|(caller, _)| caller);
-        state.recorded_callers = state.callers.to_record(first, is_restricted);
-
-        let names_pods = |entry: &RelayedCaller| matches!(entry, RelayedCaller::Workloads(_));
-        let lists_only_pods = !listed.is_empty() && listed.iter().all(names_pods);
-        let conflict = match cut_off {
-            Some((caller, cause)) => Some(PolicyConflict::CallerCutOff(caller, cause.into())),
-            None if lists_only_pods && state.callers.has_outsider(now) => {
-                Some(PolicyConflict::OutsiderUnlisted)
-            }
-            None => None,
-        };
-        if index.policies.caller_conflicts.get(id) == conflict.as_ref() {
-            return;
-        }
-        drop(index);
-
-        let conflicts = &mut self.kube.index_mut().policies.caller_conflicts;
-        match conflict {
-            Some(conflict) => conflicts.insert(id.clone(), conflict),
-            None => conflicts.remove(id),
-        };
-        state.has_current_plan = false;
+        let examined = state.callers.examine(&index, function, now);
+        state.recorded_callers = examined.to_record;
+        examined.conflict
     }
 
-    /// Starts the trial of a function if that is due, and gives the outcomes to its plan.
+    /// Starts the trial of a function if that is due.
     fn follow_trial(&mut self, function: &Function, state: &mut SwitchedFunction) {
         let id = &function.id;
         let now = clock::now();
@@ -529,6 +514,8 @@ impl SwitchWorker {
             ports: ports.copied().take(TRIAL_PORTS_MAX).collect(),
             policies: index.policies.revision(&id.namespace),
         };
+        drop(index);
+
         let published = state.slices.values().flat_map(|slice| &slice.ports);
         let published = published.filter_map(|port| port.pod_port);
         let pod = subject.pod.as_ref();
@@ -536,14 +523,6 @@ impl SwitchWorker {
         state.trial.observe(subject, published, now);
         if is_in_use {
             state.trial.note_use(now);
-        }
-
-        let is_known = index.policies.trials.get(id) == Some(state.trial.outcomes());
-        drop(index);
-        if !is_known {
-            let trials = &mut self.kube.index_mut().policies.trials;
-            trials.insert(id.clone(), state.trial.outcomes().clone());
-            state.has_current_plan = false;
         }
 
         if self.trial_counts.held(&id.namespace) < TRIALS_MAX

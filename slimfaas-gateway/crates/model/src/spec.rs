@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::access::callback::CallbackUrl;
 use crate::access::visibility::{
-    CallerSelector, DirectAccess, EventSubscription, PathRule, RelayedCaller, Trust, Visibility,
+    CallerSelector, DirectAccess, EventSubscription, PathRule, RelayedCallers, Trust, Visibility,
 };
 use crate::codec::tagged;
 use crate::monitor::MonitorRules;
@@ -76,8 +76,8 @@ pub struct FunctionSpec {
     pub open_ports: Vec<String>,
     /// Further callers that may connect to the function's guarded pods.
     pub allowed_callers: Vec<CallerSelector>,
-    /// The only callers for which the gateways stand in for the function's Services; empty for all.
-    pub relayed_callers: Vec<RelayedCaller>,
+    /// The callers for which the gateways stand in for the function's Services.
+    pub relayed_callers: RelayedCallers,
     /// Timeout and retries of synchronous calls.
     pub sync_calls: CallPolicy,
     /// Timeout and retries of queued requests.
@@ -405,7 +405,7 @@ impl Default for FunctionSpec {
             direct_access: DirectAccess::ByVisibility,
             open_ports: Vec::new(),
             allowed_callers: Vec::new(),
-            relayed_callers: Vec::new(),
+            relayed_callers: RelayedCallers::Unnamed,
 
             // Calls and events.
             sync_calls: CallPolicy::sync_default(),

@@ -310,7 +310,9 @@ mod tests {
             let applied = namespace.apply_to(&BTreeMap::new(), &own).unwrap();
 
             let (spec, _) = crate::annotations::parse(&applied);
-            assert_eq!(spec.relayed_callers.len(), expected, "{of_namespace:?}");
+            let list = spec.relayed_callers.limit();
+            let count = list.map_or(0, |list| list.workloads.len() + list.networks.len());
+            assert_eq!(count, expected, "{of_namespace:?}");
         }
     }
 

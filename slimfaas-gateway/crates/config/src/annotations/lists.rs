@@ -4,9 +4,10 @@ use std::borrow::Cow;
 
 use slimfaas_model::access::path::{PathPrefix, RequestPath};
 use slimfaas_model::access::visibility::{
-    ALL_WORKLOADS, CallerSelector, EventSubscription, PathRule, RelayedCaller, SubscriptionMode,
-    Visibility,
+    ALL_WORKLOADS, CallerSelector, EventSubscription, PathRule, RelayedCallerList, RelayedCallers,
+    SubscriptionMode, Visibility,
 };
+use slimfaas_model::net::network::IpNetwork;
 use slimfaas_model::problem::Problem;
 use slimfaas_model::spec::Dependency;
 
@@ -164,9 +165,44 @@ pub(super) fn allowed_callers(draft: &mut SpecDraft<'_>, annotation: AnnotationT
         short_list(draft, annotation, allowed, CallerSelector::parse_relative);
 }
 
+/// One entry of `SlimFaas/RelayedCallers`.
+enum RelayedEntry {
+    Workloads(CallerSelector),
+    Network(IpNetwork),
+    Everyone,
+}
+
+impl RelayedEntry {
+    fn parse(text: &str) -> Option<Self> {
+        if text == ALL_WORKLOADS {
+            return Some(Self::Everyone);
+        }
+        match text.parse() {
+            Ok(network) => Some(Self::Network(network)),
+            Err(_) => CallerSelector::parse_relative(text).map(Self::Workloads),
+        }
+    }
+}
+
 pub(super) fn relayed_callers(draft: &mut SpecDraft<'_>, annotation: AnnotationText<'_>) {
-    let allowed = "workload, namespace/workload, namespace/* or address/length";
-    draft.spec.relayed_callers = short_list(draft, annotation, allowed, RelayedCaller::parse);
+    let allowed = "workload, namespace/workload, namespace/*, address/length or *";
+    let entries = short_list(draft, annotation, allowed, RelayedEntry::parse);
+    if entries.is_empty() {
+        return;
+    }
+
+    let mut list = RelayedCallerList::default();
+    for entry in entries {
+        match entry {
+            RelayedEntry::Workloads(selector) => list.workloads.push(selector),
+            RelayedEntry::Network(network) => list.networks.push(network),
+            RelayedEntry::Everyone => {
+                draft.spec.relayed_callers = RelayedCallers::Everyone;
+                return;
+            }
+        }
+    }
+    draft.spec.relayed_callers = RelayedCallers::Only(list);
 }
 
 /// Parses up to [`SHORT_ENTRIES_MAX`] comma-separated entries. Invalid and surplus ones are

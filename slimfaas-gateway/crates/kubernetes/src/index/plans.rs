@@ -56,7 +56,7 @@ pub(super) fn plan_assuming(
             workload,
             parsed,
         ),
-        caller_conflict: index.policies.caller_conflicts.get(id),
+        caller_conflict: index.policies.caller_conflict(id),
         api_extension: index.extensions.calling(workload, &parsed.spec, &services),
         oversized_object: index
             .namespaces

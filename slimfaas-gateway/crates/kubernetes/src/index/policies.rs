@@ -27,7 +27,7 @@ use slimfaas_kube_objects::object::Uid;
 use slimfaas_kube_objects::plugin_policy::PluginPolicy;
 use slimfaas_kube_objects::pod::PodFacts;
 use slimfaas_kube_objects::workload::Workload;
-use slimfaas_model::access::visibility::{CallerSelector, RelayedCaller};
+use slimfaas_model::access::visibility::{CallerSelector, RelayedCallers};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::hash::stable_hash;
 use slimfaas_model::plan::PolicyConflict;
@@ -117,6 +117,14 @@ pub(crate) enum TrialOutcome {
 /// The latest outcome for each port of a function's pods.
 pub(crate) type TrialOutcomes = BTreeMap<u16, TrialOutcome>;
 
+/// The findings of this gateway about the way from a function's callers to its pods.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct WayBack {
+    pub(crate) trial: TrialOutcomes,
+    /// The reason why a known caller could not wake the function.
+    pub(crate) caller_conflict: Option<PolicyConflict>,
+}
+
 /// A digest of the policies between the gateways and the pods of one namespace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PolicyRevision {
@@ -143,10 +151,8 @@ pub(crate) struct NetworkPolicies {
     /// `None` if no Service may lead to the gateways.
     gateway: Option<PolicyGateway>,
     unread: UnreadPolicies,
-    /// The outcomes of this gateway's trial connections. `slimfaas check` has none.
-    pub(crate) trials: BTreeMap<FunctionId, TrialOutcomes>,
-    /// The reason why a known caller could not wake a function, for those that have one.
-    pub(crate) caller_conflicts: BTreeMap<FunctionId, PolicyConflict>,
+    /// `slimfaas check` has none of these, since it makes no connection and sees no caller.
+    pub(crate) ways_back: BTreeMap<FunctionId, WayBack>,
 }
 
 impl NetworkPolicies {
@@ -278,6 +284,11 @@ impl NetworkPolicies {
             digest = digest.wrapping_add(stable_hash(&[uid.as_bytes(), &generation.to_be_bytes()]));
         }
         PolicyRevision::Digest(digest)
+    }
+
+    /// Returns the reason why a known caller could not wake a function.
+    pub(super) fn caller_conflict(&self, id: &FunctionId) -> Option<&PolicyConflict> {
+        self.ways_back.get(id)?.caller_conflict.as_ref()
     }
 
     /// Returns whether a policy of the namespace limits the connections of its pods.
@@ -466,8 +477,8 @@ impl NetworkPolicies {
         ports: DestinationPorts<'_>,
         callers: &[&PolicyPeer],
     ) -> Result<(), PolicyConflict> {
-        let trials = self.trials.get(&workload.id);
-        let outcome = trials.and_then(|outcomes| outcomes.get(&port).copied());
+        let way_back = self.ways_back.get(&workload.id);
+        let outcome = way_back.and_then(|way_back| way_back.trial.get(&port).copied());
         match outcome {
             Some(TrialOutcome::Connected) => return Ok(()),
             Some(TrialOutcome::OtherIpFamily) => return Err(PolicyConflict::OtherIpFamily(port)),
@@ -675,7 +686,7 @@ impl NetworkPolicies {
         id: &FunctionId,
         spec: &FunctionSpec,
     ) -> Result<(), PolicyConflict> {
-        if spec.relayed_callers.is_empty()
+        if spec.relayed_callers == RelayedCallers::Unnamed
             && let Some(policy) = self.unread.first_title(&id.namespace)
         {
             return Err(PolicyConflict::CallersUnnamed {
@@ -789,7 +800,7 @@ impl NetworkPolicies {
             || calling_pod.is_some_and(|pod| gateway.runs_in(pod) && may_have_proxy(pod));
         if is_proxied {
             let is_open = self.connect(PolicyParty::default(), target, ports) == Yes
-                && (!is_by_service || spec.relayed_callers.is_empty());
+                && (!is_by_service || spec.relayed_callers.limit().is_none());
             return PolicyVerdict {
                 outcome: outcome(is_open),
                 is_provisional: false,
@@ -876,12 +887,11 @@ impl NetworkPolicies {
 
 /// Returns whether `SlimFaas/RelayedCallers` of the `function` admits a workload.
 fn is_relayed_workload(spec: &FunctionSpec, function: &FunctionId, caller: &FunctionId) -> bool {
-    let matches = |entry: &RelayedCaller| match entry {
-        RelayedCaller::Workloads(selector) => selects(selector, function, caller),
-        RelayedCaller::Network(_) => false,
-        RelayedCaller::Everyone => true,
+    let Some(list) = spec.relayed_callers.limit() else {
+        return true;
     };
-    spec.relayed_callers.is_empty() || spec.relayed_callers.iter().any(matches)
+    let mut selectors = list.workloads.iter();
+    selectors.any(|selector| selects(selector, function, caller))
 }
 
 /// Returns whether `SlimFaas/RelayedCallers` admits the client of a query, which may have only an
@@ -889,29 +899,25 @@ fn is_relayed_workload(spec: &FunctionSpec, function: &FunctionId, caller: &Func
 ///
 /// A network admits no pod, since one that is meant for an office may contain the whole cluster.
 fn is_relayed_client(spec: &FunctionSpec, query: PolicyQuery<'_>, pod: Option<&PodFacts>) -> bool {
-    let is_named =
-        pod.is_some_and(|pod| is_relayed_workload(spec, query.function, &pod.owner.caller_id()));
-    if is_named || spec.relayed_callers.is_empty() {
+    let Some(list) = spec.relayed_callers.limit() else {
+        return true;
+    };
+    if pod.is_some_and(|pod| is_relayed_workload(spec, query.function, &pod.owner.caller_id())) {
         return true;
     }
 
-    spec.relayed_callers
-        .iter()
-        .any(|entry| match (entry, query.identity) {
-            (RelayedCaller::Workloads(selector), Some(identity)) => {
-                let CallerSelector {
-                    namespace,
-                    workload,
-                } = selector.relative_to(&query.function.namespace);
-                identity.namespace == namespace_digest(&namespace)
-                    && workload.is_none_or(|name| identity.name == name_digest(&namespace, &name))
-            }
-            (RelayedCaller::Network(network), None) => {
-                pod.is_none() && network.contains(query.address)
-            }
-            (RelayedCaller::Everyone, _) => true,
-            (RelayedCaller::Workloads(_), None) | (RelayedCaller::Network(_), Some(_)) => false,
-        })
+    let Some(identity) = query.identity else {
+        let mut networks = list.networks.iter();
+        return pod.is_none() && networks.any(|network| network.contains(query.address));
+    };
+    list.workloads.iter().any(|selector| {
+        let CallerSelector {
+            namespace,
+            workload,
+        } = selector.relative_to(&query.function.namespace);
+        identity.namespace == namespace_digest(&namespace)
+            && workload.is_none_or(|name| identity.name == name_digest(&namespace, &name))
+    })
 }
 
 fn selects(selector: &CallerSelector, function: &FunctionId, caller: &FunctionId) -> bool {

@@ -10,9 +10,13 @@ use std::time::Duration;
 use slimfaas_kube_objects::object::Uid;
 use slimfaas_kube_objects::services::slice::RECORDED_CALLERS_MAX;
 use slimfaas_model::function::FunctionId;
+use slimfaas_model::plan::PolicyConflict;
 use slimfaas_model::service::ReportedCallers;
+use slimfaas_model::share::Tally;
 use slimfaas_platform::clock::Instant;
+use slimfaas_registry::view::Function;
 
+use crate::index::Index;
 use crate::index::policies::{PolicyCaller, PolicyRevision, TrialOutcome, TrialOutcomes};
 use crate::index::replicas::TrialPod;
 
@@ -222,31 +226,81 @@ struct KnownCaller {
     seen_at: Instant,
 }
 
+/// The result of evaluating the policies for the known callers of a function.
+pub(super) struct ExaminedCallers {
+    /// The reason why one of them could not wake the function.
+    pub(super) conflict: Option<PolicyConflict>,
+    /// The callers that must outlast a restart of the gateways.
+    pub(super) to_record: Vec<FunctionId>,
+}
+
 impl KnownCallers {
-    pub(super) fn iter(&self) -> impl Iterator<Item = &PolicyCaller> {
+    pub(super) fn examine(
+        &self,
+        index: &Index,
+        function: &Function,
+        now: Instant,
+    ) -> ExaminedCallers {
+        let policies = &index.policies;
+        let ports = &function.plan.traffic.relayed_ports;
+        let limit = function.spec.relayed_callers.limit();
+        let callers: Vec<_> = self.iter().collect();
+        let cut_off = policies.first_cut_off(&index.workloads, &function.id, ports, &callers);
+
+        let is_restricted =
+            |caller: &FunctionId| limit.is_some() || policies.restricts_egress(&caller.namespace);
+        let first = cut_off.as_ref().map(|(caller, _)| &caller.id);
+        let to_record = self.to_record(first, is_restricted);
+
+        let admits_only_pods = limit.is_some_and(|list| list.networks.is_empty());
+        let conflict = match cut_off {
+            Some((caller, cause)) => Some(PolicyConflict::CallerCutOff(
+                caller.id.clone(),
+                cause.into(),
+            )),
+            None if admits_only_pods && self.has_outsider(now) => {
+                Some(PolicyConflict::OutsiderUnlisted)
+            }
+            None => None,
+        };
+        ExaminedCallers {
+            conflict,
+            to_record,
+        }
+    }
+
+    fn iter(&self) -> impl Iterator<Item = &PolicyCaller> {
         self.workloads.values().map(|known| &known.pods)
     }
 
-    /// Returns the callers that must outlast a restart of the gateways: the one that is `cut_off`,
-    /// and those that a change of their policies could cut off. Other callers cause no writes.
-    pub(super) fn to_record(
+    /// Returns the caller that is `cut_off`, and those that a change of their policies could cut
+    /// off. Other callers cause no writes. If not all fit, each namespace gets an equal share.
+    fn to_record(
         &self,
         cut_off: Option<&FunctionId>,
         is_restricted: impl Fn(&FunctionId) -> bool,
     ) -> Vec<FunctionId> {
-        let known = self.workloads.keys();
-        let further = known.filter(|caller| Some(*caller) != cut_off && is_restricted(caller));
+        let mut counts = Tally::<&str, usize>::default();
+        let mut further = Vec::new();
+        for caller in self.workloads.keys() {
+            if Some(caller) != cut_off && is_restricted(caller) {
+                let namespace = &*caller.namespace;
+                further.push((counts.held(&namespace), caller));
+                counts.add(namespace, 1);
+            }
+        }
+        further.sort_unstable();
 
         cut_off
             .into_iter()
-            .chain(further)
+            .chain(further.into_iter().map(|(_rank, caller)| caller))
             .filter(|caller| !caller.name.contains(','))
             .take(RECORDED_CALLERS_MAX)
             .cloned()
             .collect()
     }
 
-    pub(super) fn has_outsider(&self, now: Instant) -> bool {
+    fn has_outsider(&self, now: Instant) -> bool {
         self.outsider_seen_at
             .is_some_and(|seen_at| now < seen_at + CALLER_LIFETIME)
     }
@@ -432,6 +486,7 @@ mod tests {
             (recorded.len(), &recorded[0]),
             (RECORDED_CALLERS_MAX, &report)
         );
+        assert!(callers.to_record(None, |_caller| true).contains(&report));
         assert_eq!(callers.to_record(None, |_caller| false), []);
 
         callers.update(

@@ -132,26 +132,33 @@ impl CallerSelector {
     }
 }
 
-/// One entry of `SlimFaas/RelayedCallers`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum RelayedCaller {
-    /// The pods of some workloads.
-    Workloads(CallerSelector),
-    /// The clients in this network that are no pods.
-    Network(IpNetwork),
+/// The callers for which the gateways stand in for a Service, from `SlimFaas/RelayedCallers`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum RelayedCallers {
+    /// The owner has named none. All are relayed, unless a policy cannot be read.
+    #[default]
+    Unnamed,
     /// All callers, written as `*`.
     Everyone,
+    /// Only these callers.
+    Only(RelayedCallerList),
 }
 
-impl RelayedCaller {
-    /// Parses `*`, a network, or a selector as [`CallerSelector::parse_relative`] does.
-    pub fn parse(text: &str) -> Option<Self> {
-        if text == "*" {
-            return Some(Self::Everyone);
-        }
-        match text.parse() {
-            Ok(network) => Some(Self::Network(network)),
-            Err(_) => CallerSelector::parse_relative(text).map(Self::Workloads),
+/// The callers that an owner has listed.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RelayedCallerList {
+    /// The workloads whose pods are relayed.
+    pub workloads: Vec<CallerSelector>,
+    /// The networks of clients that are no pods.
+    pub networks: Vec<IpNetwork>,
+}
+
+impl RelayedCallers {
+    /// Returns the only callers that are relayed, or `None` if the annotation excludes no caller.
+    pub fn limit(&self) -> Option<&RelayedCallerList> {
+        match self {
+            Self::Unnamed | Self::Everyone => None,
+            Self::Only(list) => Some(list),
         }
     }
 }

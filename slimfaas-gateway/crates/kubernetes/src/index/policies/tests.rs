@@ -17,6 +17,8 @@ use crate::index::tests::index as empty_index;
 const WEB: &str = "10.0.0.1";
 const OTHER: &str = "10.0.0.2";
 const EXTERNAL: &str = "192.0.2.1";
+/// The address from which Istio's sidecar connects to its own pod.
+const PROXY_OF_GATEWAY: &str = "127.0.0.6";
 
 fn object<T: Decode>(namespace: &str, name: &str, spec: &Value) -> T {
     let metadata = json!({"namespace": namespace, "name": name, "uid": name});
@@ -303,7 +305,6 @@ fn a_policy_that_is_too_large_to_read_affects_only_the_pods_that_it_selects() {
 #[test]
 fn a_relay_in_a_gateways_pod_passes_only_rules_for_everyone() {
     const OWN: &str = "10.0.0.9";
-    const ISTIO: &str = "127.0.0.6";
 
     for (rules, expected) in [
         ("ingress: [{}]", true),
@@ -321,7 +322,7 @@ fn a_relay_in_a_gateways_pod_passes_only_rules_for_everyone() {
         };
         index.put_pod(gateway);
 
-        for address in [OWN, ISTIO] {
+        for address in [OWN, PROXY_OF_GATEWAY] {
             let is_allowed = verdict(&index, address, None).is_allowed();
             assert_eq!(is_allowed, expected, "{address} {rules}");
         }
@@ -469,7 +470,8 @@ fn the_trial_decides_and_the_policies_explain() {
         (open, OtherIpFamily, "second IP family"),
     ] {
         let mut index = with_policy("db", rules);
-        index.policies.trials.insert(db(), [(5432, outcome)].into());
+        let way_back = index.policies.ways_back.entry(db()).or_default();
+        way_back.trial.insert(5432, outcome);
 
         let found = conflict(&mut index).map(|conflict| conflict.to_string());
         assert_eq!(found.is_none(), expected.is_empty(), "{found:?}");
@@ -526,9 +528,10 @@ fn an_owner_may_name_all_callers() {
     add_plugin_policy(&mut index, None);
     name_callers(&mut index, "*");
 
-    let allowed = [WEB, OTHER, EXTERNAL].map(|from| verdict(&index, from, None).is_allowed());
+    let allowed = [WEB, OTHER, EXTERNAL, PROXY_OF_GATEWAY]
+        .map(|from| verdict(&index, from, None).is_allowed());
 
-    assert_eq!(allowed, [true; 3]);
+    assert_eq!(allowed, [true; 4]);
     assert_eq!(obstacle_of_report(&index), None);
 }
 
@@ -630,10 +633,8 @@ fn a_caller_that_is_cut_off_starts_a_sleeping_group() {
     let mut index = with_stoppable_member();
     let conflict = PolicyConflict::OutsiderUnlisted;
 
-    index
-        .policies
-        .caller_conflicts
-        .insert(db(), conflict.clone());
+    let way_back = index.policies.ways_back.entry(db()).or_default();
+    way_back.caller_conflict = Some(conflict.clone());
 
     let plan = index.plan(&db()).unwrap();
     assert!(plan.sleep.keeps_group_up);

@@ -42,13 +42,15 @@ export function sleepChart(fn, time) {
 
 /** A bar for each hour of `Timeline`: from `0` (awake) to `9` (asleep), or `-` (not observed). */
 export function weekChart({ Timeline, AsleepSeconds }) {
+	// The chart begins with the first observed hour, so that a new group fills it too.
+	const hours = Timeline.replace(/^-+(?=.)/, "");
 	const bars = { none: "", ready: "" };
-	for (const { 0: digit, index } of Timeline.matchAll(/\d/g)) {
+	for (const { 0: digit, index } of hours.matchAll(/\d/g)) {
 		bars[digit === "9" ? "none" : "ready"] += `M${index} ${HEIGHT}h1v-${1 + (9 - digit) * 2}h-1z`;
 	}
 
 	const label = AsleepSeconds ? `Asleep for ${age(AsleepSeconds)}` : "Never asleep";
-	return strip(Timeline.length, label, paths("hours", bars));
+	return strip(hours.length, label, paths("hours", bars));
 }
 
 function strip(width, label, ...content) {

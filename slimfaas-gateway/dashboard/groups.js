@@ -9,14 +9,14 @@ import { functionKey } from "./stream.js";
 import { facts, section, tableHead, tableSection } from "./table.js";
 
 const RELOAD_MS = 60_000;
+const HOUR_SECONDS = 3600;
 /** The memory that costs about as much as one CPU, as in `slimfaas report`. */
 const GIB_PER_CPU = 8;
 const COLUMNS = [
 	["Group and reason"],
-	[["Last 7 days", make("span.axis", { "aria-hidden": "true" }, "now")], "hour"],
-	["Asleep", "num"],
-	["Up for", "num extra"],
-	["Could still save", "num"],
+	[["Up to 7 days", make("span.axis", { "aria-hidden": "true" }, "now")], "hour"],
+	["Freed", "num"],
+	["Still requested", "num"],
 	[],
 ];
 
@@ -59,25 +59,27 @@ export function render(main, context) {
 const potential = (week) =>
 	week ? week.Remaining.CpuHours * GIB_PER_CPU + week.Remaining.MemoryGibHours : 0;
 
+/** As in `slimfaas report`, the dry run of a group that nobody has called counts in no total. */
 function totals(weeks) {
-	const inMode = (mode) => weeks.filter(({ Mode }) => Mode === mode);
+	const real = weeks.filter(({ Mode }) => Mode === "Real");
+	const dry = weeks.filter(({ Mode, WasCalled }) => Mode === "Dry" && WasCalled);
 	return [
-		total("Saved in 7 days", inMode("Real"), "Released"),
-		total("Dry runs would save", inMode("Dry"), "Released"),
-		total("Could still save", weeks, "Remaining"),
+		real.length > 0 && tile("Freed on average", ...averages(real, "Released")),
+		dry.length > 0 && tile("Dry runs would free", ...averages(dry, "Released")),
+		tile("Still requested", ...averages([...real, ...dry], "Remaining")),
 	];
 }
 
-function total(title, weeks, field) {
-	const sum = (unit) => weeks.reduce((hours, week) => hours + week[field][unit], 0);
-	const hours = { CpuHours: sum("CpuHours"), MemoryGibHours: sum("MemoryGibHours") };
-	return tile(title, ...amounts(hours));
+/** Adds up the average requests of groups, which say as much after minutes as after days. */
+function averages(weeks, field) {
+	const sum = (unit) =>
+		weeks.reduce(
+			(total, week) => total + (week[field][unit] * HOUR_SECONDS) / (week.ObservedSeconds || 1),
+			0,
+		);
+	const format = (value) => (value < 10 ? value.toFixed(2) : number(value));
+	return [`${format(sum("CpuHours"))} CPU`, `${format(sum("MemoryGibHours"))} GiB`];
 }
-
-const amounts = ({ CpuHours, MemoryGibHours }) => [
-	`${number(CpuHours)} CPU-h`,
-	`${number(MemoryGibHours)} GiB-h`,
-];
 
 function row(context, group, week, href, isSelected) {
 	const link = make(
@@ -87,22 +89,13 @@ function row(context, group, week, href, isSelected) {
 		group.Namespace !== group.Name && make("small", group.Namespace),
 		group.RunMode === "Dry" && make("span.tag", "dry run"),
 	);
-	const asleep = week?.ObservedSeconds ? week.AsleepSeconds / week.ObservedSeconds : null;
 
 	return stateRow(group, isSelected, link, [
 		make("td.hour", week && weekChart(week)),
-		make("td.num.ready", percent(asleep)),
-		make("td.num.extra", age(secondsUp(context, group))),
-		make("td.num", week && amounts(week.Remaining).map((text) => make("div", text))),
+		make("td.num.ready", percent(week?.FreedShare ?? null)),
+		make("td.num", week && averages([week], "Remaining").map((text) => make("div", text))),
 		make("td.act", canAct(context, group) && scaleButton(context, group)),
 	]);
-}
-
-/** Returns the time since the last member became ready, or null unless the group really woke. */
-function secondsUp({ state }, { Namespace, Members, Phase, RunMode }) {
-	const starts = Members.map(({ Name }) => state.Functions.get(`${Namespace}/${Name}`)?.Since ?? 0);
-	const since = Math.max(0, ...starts);
-	return since && Phase === "Awake" && RunMode !== "Dry" ? (Date.now() - since) / 1000 : null;
 }
 
 const canAct = (context, group) => context.isAdministrator && group.RunMode !== "Dry";
@@ -132,7 +125,8 @@ function showGroup(context, group, week) {
 
 function weekSections(week) {
 	const figures = facts([
-		[week.Mode === "Dry" ? "Would save" : "Saved", amounts(week.Released).join(", ")],
+		[week.Mode === "Dry" ? "Would free" : "Frees", averages([week], "Released").join(", ")],
+		["In the way", week.Obstacle],
 		["Wakes", count(week.Wakes)],
 		["Not observed", week.UnobservedSeconds && age(week.UnobservedSeconds)],
 	]);

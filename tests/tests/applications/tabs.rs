@@ -65,7 +65,7 @@ fn wait_explained(gateway: &Gateway, parts: &[&str]) -> Result<String> {
     Wait::new(&format!("why says {parts:?}"), TIMEOUT)
         .retrying_errors()
         .for_value(|| {
-            let why = slimfaas(gateway, &["why", "shop"])?;
+            let why = slimfaas(gateway, &["why", "shop", "--verbose"])?;
             ensure!(parts.iter().all(|part| why.contains(part)), "{why}");
             Ok(Some(why))
         })
@@ -126,7 +126,7 @@ fn a_group_sleeps_under_open_tabs_until_the_button_is_pressed() -> Result<()> {
 }
 
 #[test]
-fn why_names_the_path_of_an_open_tab_and_the_remedy() -> Result<()> {
+fn why_names_the_path_of_an_open_tab() -> Result<()> {
     let (Some(app), Some(mut browser)) = (Application::new()?, chromium()?) else {
         return Ok(());
     };
@@ -136,7 +136,7 @@ fn why_names_the_path_of_an_open_tab_and_the_remedy() -> Result<()> {
         browser.open(&home_page(&gateway, name))?;
         browser.see("output", "online")?;
 
-        let why = wait_explained(&gateway, &[&format!(" /{name}"), "OnClick"])?;
+        let why = wait_explained(&gateway, &[&format!(" /{name}")])?;
         ensure!(!why.contains("secret"), "{why}");
         browser.open("about:blank")?;
     }

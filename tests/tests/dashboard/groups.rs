@@ -15,9 +15,10 @@ fn preview(index: usize, hours: usize, state: &str, mode: &str) -> Value {
     json!({
         "Name": name, "Namespace": name, "Phase": state, "State": state, "Reason": "A reason.",
         "RunMode": mode, "Members": [{ "Name": "web", "State": state }],
-        "Mode": mode, "ObservedSeconds": 168 * 3600, "UnobservedSeconds": 0, "Wakes": 7,
+        "Mode": mode, "ObservedSeconds": 168 * 3600, "UnobservedSeconds": 0, "Wakes": 7, "WasCalled": true,
         "AsleepSeconds": (24 - hours) * 7 * 3600, "Timeline": day.repeat(7),
         "Released": requests(24 - hours), "Remaining": requests(hours), "Warnings": [],
+        "FreedShare": (24 - hours) as f64 / 24.0,
         "KeptAwakeBy": [{ "Cause": "web: GET /health", "Seconds": 3600, "Remedy": "List the monitor." }],
     })
 }

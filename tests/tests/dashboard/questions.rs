@@ -52,10 +52,10 @@ fn shows_wakes_and_stops_a_group() -> Result<()> {
     browser.see("tr.is-Awake", "intranet")?;
 
     let long_call = dashboard.gateway.keep_awake("wiki")?;
-    browser.see(".why", "Kept awake by wiki")?;
+    browser.see(".why", "to wiki")?;
     browser.click("tr a span", "intranet")?;
     browser.click("aside a", "indexer")?;
-    browser.see("aside section", "Kept awake by wiki")?;
+    browser.see("aside section", "to wiki")?;
 
     drop(long_call);
     browser.evaluate("history.back()")?;

@@ -202,7 +202,8 @@ fn an_ineligible_function_says_why_and_can_be_proxied(
     wait("it stays up, and says why", TIMEOUT, || {
         let why = ask(fixture, pod, "/status-function/mixed/history")?;
         ensure!(
-            why.contains("Not in use, but stays up") && why.contains("the visibility of its paths"),
+            why.contains("It cannot sleep when idle")
+                && why.contains("the visibility of its paths"),
             "{why}"
         );
         Ok(Some(()))

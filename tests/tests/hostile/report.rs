@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::{Value, json};
 use slimfaas_admin::savings_ledger::{
-    GroupRecord, GroupSample, RecordedCause, SavingsLedger, record_key,
+    CauseKind, GroupRecord, GroupSample, RecordedCause, SavingsLedger, record_key,
 };
 use slimfaas_api::report::{GroupReport, SavingsReport};
 use slimfaas_model::codec::Codec;
@@ -58,20 +58,23 @@ fn month() -> GroupRecord {
     };
     let mut samples = Vec::new();
     for client in 0..6 {
-        let cause = Some(RecordedCause::Client {
-            member: "web".to_owned(),
-            request: format!("GET /api/orders/{client}"),
-            caller: "monitoring/uptime".to_owned(),
+        let cause = Some(RecordedCause {
+            kind: CauseKind::Client,
+            subject: "web".to_owned(),
+            caller: format!("monitoring/uptime-{client}"),
+            example: "GET /api/orders/1".to_owned(),
         });
         samples.push(GroupSample {
             phase: GroupPhase::Awake,
             cause,
+            was_called: true,
             requests,
             released: Resources::default(),
         });
         samples.push(GroupSample {
             phase: GroupPhase::Asleep,
             cause: None,
+            was_called: true,
             requests,
             released: requests,
         });

@@ -36,7 +36,7 @@ fn timeout(secs: u32) -> String {
 fn start(functions: &[String]) -> Result<Gateway> {
     let gateway = Gateway::local(&functions.concat())?;
     gateway.wait_until_ready()?;
-    wait_for(&gateway, "why group/shop", "Members")?;
+    wait_for(&gateway, "why group/shop --verbose", "Members")?;
     Ok(gateway)
 }
 
@@ -139,27 +139,26 @@ fn browsers_get_the_waiting_page_of_the_installation() -> Result<()> {
 }
 
 #[test]
-fn why_names_the_path_of_a_poll_or_a_stream_and_the_remedy() -> Result<()> {
+fn why_names_the_path_of_a_poll_or_a_stream() -> Result<()> {
     let gateway = start(&[member("web", "")])?;
-    let wait_for_advice = |expected: &str| {
-        wait_until(expected, LIMIT, || {
-            let group = get_json(&gateway, "/status-group/shop")?;
-            Ok(group["Advice"].to_string().contains(expected))
-        })
-    };
 
     ensure!(gateway.get("/function/web/hello/you?key=secret")?.status == 200);
-    wait_for_advice("web was last used by GET /hello/you, ")?;
+    wait_for(&gateway, "why", ": GET /hello/you to web")?;
+    let why = run(&gateway, "why web")?;
+    ensure!(why.lines().count() <= 6 && !why.contains("secret"), "{why}");
 
     let mut stream = Connection::open_within(gateway.address, LIMIT)?;
     stream.send("GET /function/web/stream?chunks=900&delay_ms=1000 HTTP/1.1\r\nHost: h\r\n\r\n")?;
     ensure!(call(&gateway, "web")? == 200);
-    wait_for_advice("web is kept awake by GET /stream, open for ")?;
-    wait_for(&gateway, "why web", "Path:/stream")?;
-    wait_for(&gateway, "why group/shop", "OnClick")?;
+    wait_for(
+        &gateway,
+        "why group/shop",
+        "web is busy: 1 request in flight",
+    )?;
+    wait_for(&gateway, "why group/shop", "GET /stream")?;
 
     drop(stream);
-    wait_for_advice("web was last used by GET /stream, ")
+    wait_for(&gateway, "why web", ": GET /stream to web")
 }
 
 #[test]
@@ -271,7 +270,7 @@ fn a_call_to_one_member_keeps_all_up() -> Result<()> {
     ensure!(call(&gateway, "witness")? == 200);
     wait_for_replicas(&gateway, "witness", 0)?;
     let why = run(&gateway, "why worker")?;
-    ensure!(why.contains("Kept awake by web"), "{why}");
+    ensure!(why.contains("web"), "{why}");
     ensure!(!why.contains("Scaled from 1 to 0"), "{why}");
     ensure!(status(&gateway, "worker")?["NumberReady"] == 1);
 
@@ -330,7 +329,7 @@ fn commands_show_wake_and_stop_a_group() -> Result<()> {
 
     // A sleep interrupts no call, and a wake withdraws it.
     let long_call = gateway.keep_awake("worker")?;
-    ensure_fails(&gateway, "sleep shop --timeout 4", "Kept awake by worker")?;
+    ensure_fails(&gateway, "sleep shop --timeout 4", "worker is")?;
     ensure!(run(&gateway, "why shop")?.contains("operator's"));
     run(&gateway, "wake web")?;
     ensure!(!run(&gateway, "why shop")?.contains("operator's"));

@@ -5,18 +5,18 @@
 //! `explanation` derives its state, and `failures` diagnoses failed starts. `worker` records what
 //! has to be polled, `file` persists the history, and `views` converts it into the API's models.
 //! `group` derives the state of a group, `last_wake` explains the time of its last wake, and
-//! `sleep_time` adds up the time that functions have slept. `use_advice` names the request that
-//! keeps a function awake. `savings` records the sleep of groups for 30 days.
+//! `sleep_time` adds up the time that functions have slept. `published_uses` tells tenants which
+//! request keeps a function awake. `savings` records the sleep of groups for 30 days.
 
 mod explanation;
 mod failures;
 mod file;
 mod group;
 mod last_wake;
+mod published_uses;
 mod record;
 pub(crate) mod savings;
 mod sleep_time;
-pub(crate) mod use_advice;
 pub(crate) mod views;
 mod worker;
 

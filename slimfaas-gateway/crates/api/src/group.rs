@@ -26,21 +26,23 @@ pub struct GroupOverview {
     pub state: FunctionState,
     /// The reason for the phase, in sentences.
     pub reason: String,
-    /// The member that keeps the group awake.
-    pub kept_up_by: Option<MemberUse>,
+    /// All reasons for which the group or one of its members is up, the strongest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub reasons: Vec<String>,
+    /// For a group that rarely sleeps, the change that would end the main cause, with its cost.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next_step: Option<String>,
     /// The members that a start or a stop waits for.
     pub awaited: Vec<String>,
-    /// An unfinished Job, which delays the stop.
-    pub running_job: Option<String>,
     /// Connections that the gateways relay, and that their restart would close.
     pub relayed_connections: u32,
     /// Hours at zero replicas in the last 24 hours.
     pub hours_slept: f64,
-    /// CPU and memory requests that stopped and frozen pods leave to others now.
+    /// CPU and memory requests that stopped and frozen pods leave to others now, or would in a dry
+    /// run.
     #[serde(default, skip_serializing_if = "Resources::is_zero")]
     pub saved_requests: Resources,
-    /// The setting that each GitOps tool needs, the use that keeps each member awake, and the
-    /// members whose work may not wake the group.
+    /// The setting that each GitOps tool needs, and the members whose work may not wake the group.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub advice: Vec<String>,
     /// The members, sorted by name.
@@ -70,7 +72,7 @@ pub struct GroupSummary {
     pub reason: String,
     /// The members, sorted by name.
     pub members: Vec<MemberOverview>,
-    /// See [`GroupOverview::advice`].
+    /// See [`GroupOverview::advice`]. It also names the use that keeps each member awake.
     pub advice: Vec<String>,
 }
 
@@ -87,14 +89,17 @@ pub struct MemberRequest {
 }
 
 impl GroupOverview {
-    /// Returns the phase for people to read, in which a group with running pods is not asleep, and
+    /// Returns the state for people to read, in which a group with running pods is not asleep, and
     /// one that waits for its first ready pod is not awake.
-    pub fn displayed_phase(&self) -> GroupPhase {
+    pub fn state_label(&self) -> &'static str {
         let ready = self.members.iter().map(|member| member.number_ready).max();
-        match self.phase {
-            GroupPhase::Awake if ready == Some(0) => GroupPhase::Starting,
-            GroupPhase::Asleep if self.state == FunctionState::Awake => GroupPhase::Idle,
-            phase => phase,
+        match (self.phase, self.run_mode) {
+            (GroupPhase::Asleep, RunMode::Dry) => "Would sleep",
+            (GroupPhase::Stopping, RunMode::Dry) => "Would stop",
+            (_, RunMode::Dry) => "Would stay up",
+            (GroupPhase::Awake, _) if ready == Some(0) => "Starting",
+            (GroupPhase::Asleep, _) if self.state == FunctionState::Awake => "Partly asleep",
+            (phase, RunMode::Real) => phase.into(),
         }
     }
 }
@@ -111,18 +116,6 @@ pub struct MemberWake {
     pub parts: Vec<PhaseTiming>,
     /// The changes that would shorten it, in sentences.
     pub advice: Vec<String>,
-}
-
-/// The use of a member, which keeps its group awake.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "PascalCase")]
-pub struct MemberUse {
-    /// Name of the member.
-    pub member: String,
-    /// The reason, as a clause that can follow "because".
-    pub reason: String,
-    /// The member's latest callers, as far as they are identified.
-    pub callers: Vec<String>,
 }
 
 /// A member of a group.

@@ -17,6 +17,18 @@ pub struct SavingsReport {
     pub until: u64,
     /// The groups that exist, sorted by namespace and name.
     pub groups: Vec<GroupReport>,
+    /// The groups that were deleted during the period. A tenant's report has none.
+    pub removed: RemovedGroups,
+}
+
+/// The real savings of groups that no longer exist.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "PascalCase")]
+pub struct RemovedGroups {
+    /// Their number.
+    pub count: u64,
+    /// Requests of their stopped and frozen pods.
+    pub released: ResourceHours,
 }
 
 /// The sleep of one group. For a dry run, it is the sleep that would have happened.
@@ -39,14 +51,21 @@ pub struct GroupReport {
     pub asleep_seconds: u64,
     /// Number of sleeps that ended.
     pub wakes: u64,
+    /// Whether any client has ever used a member. If none has, the group may be a controller.
+    pub was_called: bool,
     /// Requests of all members while they are awake.
     pub requests: Resources,
     /// Requests of stopped and frozen pods.
     pub released: ResourceHours,
     /// Requests that were not released: the most that could still be saved.
     pub remaining: ResourceHours,
-    /// The main causes of the time awake, the longest first.
+    /// The released share of the requests, from 0 to 1. Without requests, it is the share of the time
+    /// asleep; `None` before the first observation.
+    pub freed_share: Option<f64>,
+    /// The causes of the time awake, the longest first. They add up to that time.
     pub kept_awake_by: Vec<AwakeCause>,
+    /// The main cause if the group rarely sleeps, or else a member that stays up.
+    pub obstacle: Option<String>,
     /// The members that a wake might not bring back as they were, and the pods that never stop, in
     /// sentences with the remedy.
     pub warnings: Vec<String>,
@@ -65,14 +84,26 @@ pub struct ResourceHours {
     pub memory_gib_hours: f64,
 }
 
+impl ResourceHours {
+    /// The memory that costs about as much as one CPU, in GiB.
+    const GIB_PER_CPU: f64 = 8.0;
+
+    /// Converts to GiB-hours of about the same cost.
+    pub fn weight(self) -> f64 {
+        self.cpu_hours * Self::GIB_PER_CPU + self.memory_gib_hours
+    }
+}
+
 /// A client, a setting or a state that has kept a group awake.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 pub struct AwakeCause {
-    /// The member and its use, such as `web: GET /health from monitoring/uptime`.
+    /// The member and its use, such as `web is used by GET /health from monitoring/uptime`. The path
+    /// is the latest of that caller.
     pub cause: String,
     /// The time for which it was the cause.
     pub seconds: u64,
-    /// The change that would let the group sleep, in sentences.
+    /// The change that would let the group sleep, and its cost. Only the main cause of a group that
+    /// rarely sleeps has one.
     pub remedy: Option<String>,
 }

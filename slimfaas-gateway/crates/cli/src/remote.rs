@@ -18,7 +18,7 @@ use self::function::LogArguments;
 use self::job::JobArguments;
 use self::queue::QueueArguments;
 use self::report::ReportArguments;
-use self::subject::{ScaleArguments, SubjectName, WakeArguments};
+use self::subject::{ScaleArguments, WakeArguments, WhyArguments};
 use crate::connection::{GatewayOptions, LocalGateway};
 use crate::output::{OutputOptions, note, print};
 
@@ -42,7 +42,9 @@ pub(super) enum RemoteCommand {
     /// Try it: `slimfaas report --period 7d --cpu-price 0.03 --memory-price 0.004`
     Report(Remote<ReportArguments>),
     /// Explain why a function or a group is awake, asleep or failing.
-    Why(Remote<SubjectName>),
+    ///
+    /// Try it: `slimfaas why --namespace staging`
+    Why(Remote<WhyArguments>),
     /// Start a function or a group without calling it, and wait until it is ready.
     ///
     /// A member wakes its whole group. This also withdraws a `slimfaas sleep`. If its schedule has

@@ -1,11 +1,13 @@
 //! Renders the output of `slimfaas why`: the state of a function or a group, the reason for it,
-//! and a function's history.
+//! and the next step. `--verbose` adds the members and the history.
 
 use std::io::{self, IsTerminal};
 use std::time::Duration;
 
-use slimfaas_api::group::{GroupOverview, MemberWake};
+use slimfaas_api::group::{GroupOverview, MemberOverview, MemberWake};
 use slimfaas_api::history::{ColdStartTimings, FunctionHistory, HistoryEntry};
+use slimfaas_config::plural::counted;
+use slimfaas_model::scaling::group::GroupPhase;
 use slimfaas_model::scaling::trigger::TriggerStatus;
 use slimfaas_model::status::{DeniedCaller, FunctionState};
 use slimfaas_platform::clock;
@@ -37,22 +39,38 @@ enum Style {
     Cyan = 36,
 }
 
-/// Renders a history for standard output. `name` is the function as the user wrote it.
-pub(super) fn render(name: &str, history: &FunctionHistory) -> String {
-    WhyPage::new().render(name, history)
+/// The amount of output.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum WhyLength {
+    Short,
+    Verbose,
 }
 
-/// Renders a group and its members for standard output.
-pub(super) fn render_group(group: &GroupOverview) -> String {
-    let mut page = WhyPage::new();
+/// Renders a history for standard output. `name` is the function as the user wrote it.
+pub(super) fn render(name: &str, history: &FunctionHistory, length: WhyLength) -> String {
+    WhyPage::new(length).render(name, history)
+}
+
+/// Renders a group for standard output.
+pub(super) fn render_group(group: &GroupOverview, length: WhyLength) -> String {
+    let mut page = WhyPage::new(length);
     page.push_group(group);
-    page.push_missing_gateways(&group.missing_gateways);
+    page.push_end(&group.missing_gateways, group.advice.len());
     page.text
 }
 
-/// Returns the reason for a group's phase, followed by those of its figures that are not zero.
-fn group_summary(group: &GroupOverview) -> String {
-    let mut text = group.reason.clone();
+/// Returns whether the short output names a member: it has a problem, or its state is not the
+/// group's.
+fn stands_out(member: &MemberOverview, group: &GroupOverview) -> bool {
+    let is_left_up = matches!(group.phase, GroupPhase::Idle | GroupPhase::Asleep)
+        && member.state == FunctionState::Awake
+        && (member.stays_up || !group.run_mode.is_dry());
+    member.state == FunctionState::Attention || is_left_up || group.awaited.contains(&member.name)
+}
+
+/// Returns those figures of a group that are not zero, in sentences.
+fn group_figures(group: &GroupOverview) -> String {
+    let mut text = String::new();
     if group.relayed_connections > 0 {
         text += &format!(
             " Connections relayed by the gateways: {}.",
@@ -62,7 +80,7 @@ fn group_summary(group: &GroupOverview) -> String {
     if group.hours_slept > 0.0 && !group.run_mode.is_dry() {
         text += &format!(" Slept {} of the last 24 hours.", group.hours_slept);
     }
-    if !group.saved_requests.is_zero() {
+    if !group.saved_requests.is_zero() && !group.run_mode.is_dry() {
         let cpu_millis = group.saved_requests.cpu_millis;
         let mebibytes = group.saved_requests.memory_bytes >> 20;
         text += &format!(" Saves requests of {cpu_millis}m CPU and {mebibytes} MiB.");
@@ -71,14 +89,16 @@ fn group_summary(group: &GroupOverview) -> String {
 }
 
 struct WhyPage {
+    length: WhyLength,
     has_colors: bool,
     now_ms: u64,
     text: String,
 }
 
 impl WhyPage {
-    fn new() -> Self {
+    fn new(length: WhyLength) -> Self {
         Self {
+            length,
             has_colors: io::stdout().is_terminal(),
             now_ms: clock::unix_millis(),
             text: String::new(),
@@ -86,25 +106,48 @@ impl WhyPage {
     }
 
     fn render(mut self, name: &str, history: &FunctionHistory) -> String {
-        self.push_title(name, history.state, history.state.as_str());
-        self.push_paragraph(&history.reason);
+        let is_verbose = self.length == WhyLength::Verbose;
+
+        // A member sleeps and wakes with its group, whose output names it if it stands out.
+        if is_verbose || history.group.is_none() {
+            self.push_title(name, history.state, history.state.as_str());
+            self.push_paragraph(&history.reason);
+        }
+        if let Some(group) = &history.group {
+            if is_verbose {
+                self.text.push('\n');
+            }
+            self.push_group(group);
+        }
+
         self.push_failing_triggers(&history.triggers);
         for problem in history.dependency_problems.iter().take(ITEMS_MAX) {
             self.push_paragraph(&format!("Check {problem}."));
         }
-
-        if let Some(group) = &history.group {
-            self.text.push('\n');
-            self.push_group(group);
-        } else {
-            self.push_advice(&history.advice);
-        }
-        if let Some(protection) = &history.protection {
+        if let Some(protection) = &history.protection
+            && (is_verbose || history.group.is_none())
+        {
             self.push_heading("Protection");
             self.push_paragraph(&protection.message);
         }
         if !history.denied.is_empty() {
             self.push_denied_callers(&history.denied);
+        }
+        if is_verbose {
+            self.push_history(history);
+        }
+
+        let advice = match &history.group {
+            Some(group) => &group.advice,
+            None => &history.advice,
+        };
+        self.push_end(&history.missing_gateways, advice.len());
+        self.text
+    }
+
+    fn push_history(&mut self, history: &FunctionHistory) {
+        if history.group.is_none() {
+            self.push_advice(&history.advice);
         }
         if let Some(start) = &history.cold_start {
             self.push_cold_start(start);
@@ -112,15 +155,19 @@ impl WhyPage {
         if !history.entries.is_empty() {
             self.push_entries(&history.entries);
         }
-        self.push_missing_gateways(&history.missing_gateways);
-
-        self.text
     }
 
-    fn push_missing_gateways(&mut self, names: &[String]) {
-        if let Some(warning) = describe_missing_gateways(names) {
+    fn push_end(&mut self, missing_gateways: &[String], advice_count: usize) {
+        if let Some(warning) = describe_missing_gateways(missing_gateways) {
             self.text.push('\n');
             self.push_paragraph(&warning);
+        }
+
+        if self.length == WhyLength::Short {
+            self.text += &match advice_count {
+                0 => "--verbose shows more.\n".to_owned(),
+                count => format!("--verbose shows more, with {}.\n", counted(count, "hint")),
+            };
         }
     }
 
@@ -136,22 +183,50 @@ impl WhyPage {
     }
 
     fn push_group(&mut self, group: &GroupOverview) {
-        self.push_title(
-            &format!("group/{}", group.name),
-            group.state,
-            &group.displayed_phase().to_string(),
+        let name = format!("group/{}", group.name);
+        self.push_title(&name, group.state, group.state_label());
+        self.push_paragraph(&group.reason);
+        if let Some(next_step) = &group.next_step {
+            self.push_paragraph(next_step);
+        }
+
+        match self.length {
+            WhyLength::Verbose => self.push_details(group),
+            WhyLength::Short => {
+                let members = group.members.iter();
+                let notable = members.filter(|member| stands_out(member, group));
+                for member in notable.take(ITEMS_MAX) {
+                    self.push_member(member);
+                }
+            }
+        }
+    }
+
+    fn push_member(&mut self, member: &MemberOverview) {
+        let label = format!(
+            "{}, {}/{} ready",
+            member.state, member.number_ready, member.number_requested
         );
-        self.push_paragraph(&group_summary(group));
+        self.text += INDENT;
+        self.push_title(&member.name, member.state, &label);
+        wrap(&member.reason, &INDENT.repeat(2), &mut self.text);
+    }
+
+    fn push_details(&mut self, group: &GroupOverview) {
+        let figures = group_figures(group);
+        if !figures.is_empty() {
+            self.push_paragraph(&figures);
+        }
+        if !group.reasons.is_empty() {
+            self.push_heading("All reasons");
+        }
+        for reason in &group.reasons {
+            self.push_paragraph(reason);
+        }
 
         self.push_heading("Members");
         for member in &group.members {
-            let label = format!(
-                "{}, {}/{} ready",
-                member.state, member.number_ready, member.number_requested
-            );
-            self.text += INDENT;
-            self.push_title(&member.name, member.state, &label);
-            wrap(&member.reason, &INDENT.repeat(2), &mut self.text);
+            self.push_member(member);
         }
         if let Some(woken) = &group.woken_by {
             self.push_heading("Last request that woke it");
@@ -350,7 +425,7 @@ mod tests {
 
     #[test]
     fn last_wake_shows_the_steps_that_took_time() {
-        let mut page = WhyPage::new();
+        let mut page = WhyPage::new(WhyLength::Verbose);
         page.push_last_wake(&[MemberWake {
             member: "db".to_owned(),
             milliseconds: 9901.0,
@@ -392,11 +467,57 @@ mod tests {
             entries: entries(),
         };
         let page = WhyPage {
+            length: WhyLength::Verbose,
             has_colors: false,
             now_ms: 661_000,
             text: String::new(),
         };
 
         insta::assert_snapshot!(page.render("reports", &history));
+    }
+
+    fn group(phase: &str, reason: &str, database: &str) -> GroupOverview {
+        let member = |name: &str, state: &str| {
+            serde_json::json!({
+                "Name": name, "State": state, "Reason": "It is not safe to stop.",
+                "NumberReady": 1, "NumberRequested": 1, "Failing": false,
+            })
+        };
+        let mut members = ["web", "api", "worker", "cache"]
+            .map(|name| member(name, phase))
+            .to_vec();
+        members.push(member("db", database));
+
+        let overview = serde_json::json!({
+            "Name": "shop", "Namespace": "shop", "Phase": phase, "State": "Awake", "Reason": reason,
+            "Reasons": [reason, "No request yet."], "Awaited": [], "RelayedConnections": 2,
+            "HoursSlept": 3, "Advice": ["Configure Argo CD."], "Members": members,
+        });
+        serde_json::from_value(overview).unwrap()
+    }
+
+    #[test]
+    fn a_healthy_group_takes_a_few_lines() {
+        let reason = "Last request 10 s ago: POST /orders to web, by ingress/traefik. Sleeps in 4 \
+                      min unless called.";
+
+        let text = render_group(&group("Awake", reason, "Awake"), WhyLength::Short);
+
+        assert!(text.lines().count() <= 6, "{text}");
+        assert!(
+            text.ends_with("--verbose shows more, with 1 hint.\n"),
+            "{text}"
+        );
+    }
+
+    #[test]
+    fn the_short_output_names_only_the_members_that_stand_out() {
+        let partly = group("Asleep", "Not in use, and partly stopped.", "Awake");
+
+        let short = render_group(&partly, WhyLength::Short);
+        let verbose = render_group(&partly, WhyLength::Verbose);
+
+        assert!(short.contains("It is not safe to stop.") && !short.contains("web"));
+        assert!(verbose.contains("web") && verbose.contains("Configure Argo CD."));
     }
 }

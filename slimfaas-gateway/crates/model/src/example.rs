@@ -55,6 +55,27 @@ impl UseExample {
         }
     }
 
+    /// Names the request and its caller, as in `GET /cart from shop/web`.
+    pub fn client(&self) -> String {
+        let request = match self.request.as_str() {
+            "" => "a connection",
+            request => request,
+        };
+        match self.caller.as_str() {
+            "" => request.to_owned(),
+            caller => format!("{request} from {caller}"),
+        }
+    }
+
+    /// Replaces a caller of another namespace, for a reader who may know only `own_namespace`.
+    pub fn hide_foreign_caller(&mut self, own_namespace: &str) {
+        if let Some((namespace, _)) = self.caller.split_once('/')
+            && namespace != own_namespace
+        {
+            "another namespace".clone_into(&mut self.caller);
+        }
+    }
+
     /// Returns the `Path:` of `SlimFaas/NoWake` that would select the request, unless that is `/`.
     /// A client chooses the path and an owner copies the result, so it ends before any punctuation
     /// that a shell or the annotation would interpret.

@@ -1,7 +1,5 @@
 //! The one form of all settings that keep a workload up without calls. Pure.
 
-use std::time::Duration;
-
 use crate::scaling::schedule::WakeMode;
 use crate::spec::{FunctionSpec, Pause};
 
@@ -12,8 +10,6 @@ pub struct KeepUp {
     pub setting: Option<KeepUpSetting>,
     /// Replicas that run without any use.
     pub replicas: u32,
-    /// Time since the last `WakeUp` time, which counts as a call.
-    pub since_wake_up: Option<Duration>,
 }
 
 /// A setting that keeps a workload up, the weakest first. It converts to the metric label `reason`.
@@ -41,16 +37,10 @@ pub enum KeepUpSetting {
 
 impl KeepUp {
     /// Combines the annotations with the present state of the schedule and of a hold.
-    pub fn new(
-        spec: &FunctionSpec,
-        mode: WakeMode,
-        mut scheduled_min: Option<u32>,
-        mut since_wake_up: Option<Duration>,
-    ) -> Self {
+    pub fn new(spec: &FunctionSpec, mode: WakeMode, mut scheduled_min: Option<u32>) -> Self {
         // Times of day apply on every day, so a weekend or a holiday has to overrule them.
         if mode.is_off() {
             scheduled_min.take_if(|replicas| *replicas > 0);
-            since_wake_up = None;
         }
 
         let replicas = scheduled_min.unwrap_or(spec.replicas_min);
@@ -62,16 +52,12 @@ impl KeepUp {
             _ if scheduled_min.is_some() => Some(KeepUpSetting::ScheduledMinimum),
             _ => Some(KeepUpSetting::Minimum),
         };
-        Self {
-            setting,
-            replicas,
-            since_wake_up,
-        }
+        Self { setting, replicas }
     }
 
     /// Returns the effect of the annotations without a schedule or a hold.
     pub fn unscheduled(spec: &FunctionSpec) -> Self {
-        Self::new(spec, WakeMode::OnDemand, None, None)
+        Self::new(spec, WakeMode::OnDemand, None)
     }
 
     /// Returns the setting if it counts as a request in flight, and so extends to the group and to
@@ -104,13 +90,12 @@ mod tests {
                 replicas_min,
                 ..FunctionSpec::default()
             };
-            let found = KeepUp::new(&spec, mode, scheduled_min, Some(Duration::ZERO));
+            let found = KeepUp::new(&spec, mode, scheduled_min);
             assert_eq!((found.setting, found.replicas), (setting, replicas));
             assert_eq!(found.as_use().is_some(), mode.keeps_awake());
-            assert_eq!(found.since_wake_up.is_none(), mode.is_off());
 
             spec.pause = Some(Pause::Up);
-            let paused = KeepUp::new(&spec, mode, scheduled_min, None);
+            let paused = KeepUp::new(&spec, mode, scheduled_min);
             assert_eq!(paused.as_use(), Some(KeepUpSetting::Pause));
         }
     }

@@ -18,7 +18,7 @@ mod traffic;
 
 pub use self::conflict::{
     CLAIM_RISK_ADVICE, Conflict, DataLoss, FreezeConflict, FurtherRisk, Ineligible, Mesh,
-    MeshEffect, PolicyConflict, PortAmbiguity, ReleaseConflict,
+    MeshEffect, PolicyConflict, PortAmbiguity, PreventedStop, ReleaseConflict,
 };
 pub use self::input::{
     AgentSupport, BoundService, ClaimRisk, ContainerPort, GatewayTraits, PlanInput, PodData,

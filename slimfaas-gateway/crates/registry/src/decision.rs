@@ -12,6 +12,7 @@ use slimfaas_model::scaling::freeze::MayFreeze;
 use slimfaas_model::scaling::group::{ForcedStop, GroupPhase, SleepAbility};
 use slimfaas_model::scaling::schedule::{CalendarState, WakeMode};
 use slimfaas_model::spec::Dependency;
+use slimfaas_platform::clock::Tick;
 
 /// Wanted replicas of one function.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -20,6 +21,11 @@ pub struct Decision {
     pub replicas: u32,
     /// The reason for that number.
     pub reason: Reason,
+    /// All reasons that the function itself has to be up, the strongest first. Those of the other
+    /// members of its group are in their decisions.
+    pub reasons: Vec<UpReason>,
+    /// Time of the decision, from which its durations count.
+    pub at: Tick,
     /// Time until the decision may change without any event; `None`: never.
     pub next: Option<Duration>,
     /// A call to the function or to a dependent would change this decision or those for its
@@ -86,6 +92,11 @@ impl Decision {
         self.replicas > 0
     }
 
+    /// Returns whether the requests of clients neither wake the function nor keep it awake.
+    pub fn ignores_traffic(&self) -> bool {
+        self.calendar.mode.is_off()
+    }
+
     /// Returns whether its schedule stops the function, so that no call may wait for it.
     pub fn is_off(&self) -> bool {
         if !self.calendar.mode.is_off() {
@@ -150,6 +161,52 @@ pub struct MemberReason {
     pub member: FunctionId,
     /// The reason, which never refers to another member.
     pub reason: Reason,
+}
+
+/// One entry in the list of reasons for which a workload is up. Without any, it sleeps.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct UpReason {
+    /// Its kind, with its subject.
+    pub reason: Reason,
+    /// Whether it starts replicas, or only keeps them.
+    pub effect: ReasonEffect,
+    /// The workloads to which it applies.
+    pub scope: ReasonScope,
+    /// Time since the event that began it, such as a call; `None` for a state.
+    pub age: Option<Duration>,
+    /// Its end.
+    pub term: ReasonTerm,
+}
+
+/// The effect of an [`UpReason`], the weaker one first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ReasonEffect {
+    /// Replicas that run are kept.
+    Keep,
+    /// Replicas are started too.
+    Start,
+}
+
+/// The workloads to which an [`UpReason`] applies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ReasonScope {
+    /// The rest of its group sleeps without the workload.
+    Workload,
+    /// All members stay up with it.
+    Group,
+}
+
+/// The end of an [`UpReason`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReasonTerm {
+    /// It is a use that goes on. The inactivity timeout begins at its end.
+    InUse,
+    /// It ends after this time.
+    Left(Duration),
+    /// It may end at any moment, and no longer counts after this time.
+    AtMost(Duration),
+    /// Only a change of the workload or of the cluster ends it.
+    Indefinite,
 }
 
 /// The reason for a function's number of replicas.
@@ -257,6 +314,27 @@ impl Reason {
             self,
             Self::WaitingRequests | Self::DependentWaiting(_) | Self::MemberWaiting(_)
         )
+    }
+
+    /// Returns whether a client's requests or connections are the reason.
+    pub fn is_traffic(&self) -> bool {
+        matches!(
+            self,
+            Self::WaitingRequests | Self::Busy | Self::DirectConnections | Self::Call
+        )
+    }
+
+    /// Returns the name of the Job that delays the stop, if that is the reason.
+    pub fn job(&self) -> Option<&Arc<str>> {
+        match self {
+            Self::RunningJob(name) => Some(name),
+            _ => None,
+        }
+    }
+
+    /// Returns whether a busy pod, a Job or a rollout delays the stop.
+    pub fn is_work(&self) -> bool {
+        self.job().is_some() || matches!(self, Self::Working(_) | Self::FailedRollout)
     }
 
     /// Returns whether only the function's own work delays its stop.

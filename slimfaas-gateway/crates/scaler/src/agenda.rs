@@ -14,15 +14,16 @@ use slimfaas_model::scaling::group::GroupId;
 use slimfaas_model::spec::Dependency;
 use slimfaas_orchestrator::Orchestrator;
 use slimfaas_platform::clock::{Instant, Tick};
-use slimfaas_registry::decision::RequestHold;
+use slimfaas_registry::decision::{ReasonEffect, RequestHold};
 use slimfaas_registry::usage::Usage;
 use slimfaas_registry::view::Function;
 
 use crate::changes::ScalerRole;
-use crate::decide::{self, Decision, Dependents, MotiveKind, Reason, ScaleInput};
+use crate::decide::{self, Decision, Reason, ScaleInput};
 use crate::depends::{self, Blocker, BlockerKind, DependencyGraph, OwnActivity};
 use crate::group::{self, MemberReadiness, START_RECHECK, WakeProgress};
 use crate::input::{self, Moment, SleepSettings, TrackedFunction, group_member};
+use crate::reasons::{KEEP_RECHECK, Uses};
 use crate::turns::{StartTurns, TurnDemand};
 
 /// Time without use after which a request for sleep takes effect. Node agents report within it.
@@ -330,19 +331,19 @@ impl ScaleAgenda {
         self.await_turn(std::slice::from_ref(&function), &[&input], decisions, now);
         self.complete_decision(id, &input, &mut decision, now, orchestrator);
 
-        let motive = match decision.reason {
+        let effect = match decision.reason {
             Reason::FailedRollout
             | Reason::UnknownConnections
             | Reason::FinishingCalls
-            | Reason::Working(_) => Some(MotiveKind::Keep),
+            | Reason::Working(_) => Some(ReasonEffect::Keep),
             Reason::Idle | Reason::SleepRequested | Reason::ScheduledOff
                 if is_draining(&function) =>
             {
-                Some(MotiveKind::Keep)
+                Some(ReasonEffect::Keep)
             }
             _ => None,
         };
-        self.set_motive_for_dependencies(id, motive);
+        self.set_effect_on_dependencies(id, effect);
         Some((function, decision))
     }
 
@@ -377,11 +378,11 @@ impl ScaleAgenda {
         for (member, decision) in members.iter().zip(&mut outcome.decisions) {
             self.complete_decision(member.id, &member.input, decision, now, orchestrator);
 
-            let motive = match outcome.motive_for_dependencies {
-                None if decision.reason == Reason::FailedRollout => Some(MotiveKind::Keep),
+            let effect = match outcome.effect_on_dependencies {
+                None if decision.reason == Reason::FailedRollout => Some(ReasonEffect::Keep),
                 of_group => of_group,
             };
-            self.set_motive_for_dependencies(member.id, motive);
+            self.set_effect_on_dependencies(member.id, effect);
         }
         functions.into_iter().zip(outcome.decisions).collect()
     }
@@ -428,8 +429,9 @@ impl ScaleAgenda {
         let usage = function.usage(tick);
 
         let mut input = self.functions.input(function, &usage, now)?;
-        input.dependents = self.dependents(id, now)?;
-        input.lingering_dependent = self.dependent_with_motive(id, MotiveKind::Keep);
+        self.add_dependents(id, &mut input.uses, now);
+        let lingering = self.dependent_with_effect(id, ReasonEffect::Keep);
+        input.delays.extend(lingering.map(Reason::DependentUp));
         input.blocked_by = self.blocker(id, orchestrator);
 
         let tracked = self.functions.by_id.get_mut(id)?;
@@ -437,8 +439,10 @@ impl ScaleAgenda {
         input.demand = tracked.demand(&usage, input.replicas_when_needed(), tick);
 
         let mode = input.schedule.calendar.mode;
-        if mode.is_off() {
-            input.dependents.waiting = self.find_dependent(id, |tracked| tracked.overrules(mode));
+        if mode.is_off()
+            && let Some(dependent) = self.find_dependent(id, |tracked| tracked.overrules(mode))
+        {
+            input.uses.add_ongoing(Reason::DependentWaiting(dependent));
         }
         Some(input)
     }
@@ -475,6 +479,9 @@ impl ScaleAgenda {
         tracked.changes.record_use(input.unused_for(), tick);
         tracked.was_replacing = decision.reason == Reason::Replacement;
 
+        decision.at = tick;
+        decision.reasons = input.reasons();
+
         // Even a paused member may have the schedule or the hold of its group.
         decision.calendar = input.schedule.calendar;
         decision.keep_up = input.keep_up;
@@ -491,7 +498,7 @@ impl ScaleAgenda {
 
         // No event reports that a blocked switch has lasted long enough for a forced stop.
         if decision.reason == Reason::ServiceObstacle {
-            decision.recheck_within(Some(decide::KEEP_RECHECK));
+            decision.recheck_within(Some(KEEP_RECHECK));
         }
 
         if !tracked.sleeps_on_request(input, tick) || input.need().is_some() {
@@ -545,19 +552,19 @@ impl ScaleAgenda {
     }
 
     /// Records what a function asks of its dependencies, and decides for them again if that is new.
-    fn set_motive_for_dependencies(&mut self, id: &FunctionId, motive: Option<MotiveKind>) {
+    fn set_effect_on_dependencies(&mut self, id: &FunctionId, effect: Option<ReasonEffect>) {
         if let Some(tracked) = self.functions.by_id.get_mut(id)
-            && tracked.motive_for_dependencies != motive
+            && tracked.effect_on_dependencies != effect
         {
-            tracked.motive_for_dependencies = motive;
+            tracked.effect_on_dependencies = effect;
             self.due
                 .extend(self.graph.dependencies(id).into_iter().cloned());
         }
     }
 
-    /// Returns a dependent outside of the function's group with this motive for its dependencies.
-    fn dependent_with_motive(&self, id: &FunctionId, kind: MotiveKind) -> Option<FunctionId> {
-        self.find_dependent(id, |tracked| tracked.motive_for_dependencies == Some(kind))
+    /// Returns a dependent outside of the function's group with this effect on its dependencies.
+    fn dependent_with_effect(&self, id: &FunctionId, effect: ReasonEffect) -> Option<FunctionId> {
+        self.find_dependent(id, |tracked| tracked.effect_on_dependencies == Some(effect))
     }
 
     /// Amends `decision` to hold the requests of a function with replicas while a direct or
@@ -598,7 +605,7 @@ impl ScaleAgenda {
 
         // The dependency is polled and reported only while it delays a request.
         if let Some(dependency) = blocking_dependency
-            && input.waiting > 0
+            && input.uses.contains(&Reason::WaitingRequests)
         {
             decision.recheck_within(dependency.recheck);
             // A change of the replica count keeps the reason that explains the change.
@@ -647,8 +654,8 @@ impl ScaleAgenda {
         Some(AwaitedDependency { blocker, recheck })
     }
 
-    fn dependents(&mut self, id: &FunctionId, now: Moment) -> Option<Dependents> {
-        let in_used_group = self.dependent_with_motive(id, MotiveKind::Start);
+    fn add_dependents(&mut self, id: &FunctionId, uses: &mut Uses, now: Moment) {
+        let in_used_group = self.dependent_with_effect(id, ReasonEffect::Start);
 
         let functions = &mut self.functions;
         let mut activity = self.graph.dependent_activity(id, |dependent| {
@@ -660,8 +667,9 @@ impl ScaleAgenda {
         });
         activity.busy = activity.busy.or(in_used_group);
 
-        let tracked = functions.by_id.get_mut(id)?;
-        Some(tracked.update_dependents(activity, Tick::of(now.at)))
+        if let Some(tracked) = functions.by_id.get_mut(id) {
+            tracked.add_dependents(activity, uses, Tick::of(now.at));
+        }
     }
 
     /// Subscribes to each call that would change one of these decisions. Returns true if the
@@ -785,9 +793,13 @@ impl TrackedFunctions {
         let tracked = self.by_id.get_mut(&function.id)?;
         let mut input = tracked.input(function, usage, now);
 
-        input.awake_when_never_called = self.awake_when_never_called;
         if function.spec.wakes_with_any {
-            input.since_any_call = self.since_any_call(&function.id.namespace, Tick::of(now.at));
+            let age = self.since_any_call(&function.id.namespace, Tick::of(now.at));
+            input.uses.add_ended(Reason::AnyCalled, age);
+        }
+        if self.awake_when_never_called && !input.uses.contains(&Reason::Call) {
+            let age = Some(input.since_seen);
+            input.uses.add_ended(Reason::NeverCalled, age);
         }
         Some(input)
     }

@@ -1,45 +1,28 @@
 //! Decides how many replicas a function should have, and why. Pure. Times are passed as ages.
 //!
-//! A function is needed while requests wait for it, or if it was used less than its inactivity
-//! timeout ago; uses include those of its dependents, transitively, and its schedule. Needed: at
-//! least `ReplicasAtStart`, more if its owner asked for more. Not needed: `ReplicasMin`. Replicas
-//! are only ever added once what the function depends on is ready. Replicas in their grace period
-//! (see `changes`) are not removed.
-//!
-//! [`KeepUp`] has the minimum, and the settings that count as use. In an `Off` period, calls do not.
-//!
-//! A reason not to stop, such as a busy pod or a silent node agent, keeps the present
-//! replicas and never starts one.
+//! A function is needed while one of its `reasons` starts replicas. Needed: at least
+//! `ReplicasAtStart`, more if its owner asked for more. A reason that only keeps replicas leaves the
+//! present ones. Without any reason: `ReplicasMin`. Replicas are only ever added once what the
+//! function depends on is ready. Replicas in their grace period (see `changes`) are not removed.
 
 use std::time::Duration;
 
-use slimfaas_model::agent::{WORK_DELAY_MAX, WorkKind};
-use slimfaas_model::function::FunctionId;
 use slimfaas_model::keep_up::{KeepUp, KeepUpSetting};
 use slimfaas_model::scaling::autoscaler::Autoscaler;
 use slimfaas_model::scaling::freeze::{FrozenPods, MayFreeze, REPORT_GRACE};
 use slimfaas_model::scaling::group::{ForcedStop, SleepAbility};
 use slimfaas_model::scaling::schedule::{CalendarState, ScheduleOverrides};
-use slimfaas_model::scaling::workload::{Rollout, WorkloadState};
+use slimfaas_model::scaling::workload::WorkloadState;
 use slimfaas_model::spec::{FunctionSpec, Pause};
 pub use slimfaas_registry::decision::{Decision, Reason, ReplicaConflict};
+use slimfaas_registry::decision::{ReasonEffect, UpReason};
 
 use crate::demand::{DemandSummary, Needed};
-use crate::depends::{self, Blocker, BlockerKind, OwnActivity};
-
-/// The end of a request is not reported to the scaler, so a busy function is checked again after
-/// its inactivity timeout: it cannot be idle earlier. This bounds the interval for a timeout of
-/// zero.
-const BUSY_RECHECK_MIN: Duration = Duration::from_secs(1);
+use crate::depends::{self, Blocker, OwnActivity};
+use crate::reasons::{Uses, holds_for, remaining};
 
 /// Interval at which frozen functions are checked for an agent that has become silent.
 const FROZEN_RECHECK: Duration = Duration::from_secs(60);
-
-/// Interval at which a reason not to stop is checked, since no event reports the end of some.
-pub(crate) const KEEP_RECHECK: Duration = Duration::from_secs(5);
-
-/// Time that node agents get to find a new gateway, and to report busy pods to it.
-const FIRST_REPORT_WAIT: Duration = Duration::from_secs(15);
 
 /// One function at one moment. Ages are times from an event to this moment, at most a millisecond
 /// too short.
@@ -49,19 +32,11 @@ pub(crate) struct ScaleInput<'a> {
     pub replicas_requested: u32,
     pub replicas_ready: u32,
     pub workload: WorkloadState,
-    /// Requests that wait for the function.
-    pub waiting: u32,
-    /// Requests being answered.
-    pub in_flight: u32,
-    /// Queued calls whose attempt has begun, and has not ended.
-    pub open_attempts: u32,
-    /// Connections that bypass the gateways are open.
-    pub has_direct_connections: bool,
-    /// Such connections may be open: a node agent has stopped reporting.
-    pub has_unknown_connections: bool,
-    /// The work that a node agent sees in one of the function's pods.
-    pub work: Option<WorkKind>,
-    /// The part of [`WORK_DELAY_MAX`] that has passed. Unlike the other ages, it is not changed by a
+    /// The uses of the function and of its dependents.
+    pub uses: Uses,
+    /// The reasons to keep replicas that are not in use, some of which may have expired.
+    pub delays: Vec<Reason>,
+    /// Time for which work has delayed the stop. Unlike the other ages, it is not changed by a
     /// request for sleep.
     pub work_delay: Duration,
     pub stay_up: Option<StayUp>,
@@ -71,24 +46,12 @@ pub(crate) struct ScaleInput<'a> {
     pub keeps_group_up: bool,
     /// The shared clock of the function's group, once all members have contributed to it.
     pub group: Option<GroupClock>,
-    /// A dependent that cannot stop yet, although it is not in use.
-    pub lingering_dependent: Option<FunctionId>,
-    /// Time since the end of the last rollout.
-    pub since_rollout: Option<Duration>,
     /// Time since the last wake, or scale-up by another client.
     pub since_start: Option<Duration>,
-    /// Time since the last call; `None` if there was none.
-    pub since_call: Option<Duration>,
     /// Time since the gateway first saw the function.
     pub since_seen: Duration,
-    /// Time since the last call of any function; zero while one is in flight.
-    pub since_any_call: Option<Duration>,
-    /// A function that was never called counts as called when it was first seen.
-    pub awake_when_never_called: bool,
     pub schedule: ScheduleAges,
     pub keep_up: KeepUp,
-    /// Activity of the functions that depend on this one.
-    pub dependents: Dependents,
     /// A dependency that is not ready.
     pub blocked_by: Option<Blocker>,
     /// One of the function's pods cannot be scheduled.
@@ -124,49 +87,11 @@ pub(crate) enum StayUp {
     Harmful,
 }
 
-/// A reason for a function to be up, which extends to its group.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Motive {
-    pub kind: MotiveKind,
-    pub reason: Reason,
-    /// Time for which the motive holds without further calls.
-    pub lasts: Duration,
-}
-
-/// The effect of a [`Motive`], the weaker one first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum MotiveKind {
-    /// Replicas that run are kept.
-    Keep,
-    /// Replicas are started too.
-    Start,
-}
-
-impl Motive {
-    fn keep(reason: Reason, lasts: Duration) -> Self {
-        let kind = MotiveKind::Keep;
-        Self {
-            kind,
-            reason,
-            lasts,
-        }
-    }
-
-    fn start(reason: Reason, lasts: Duration) -> Self {
-        let kind = MotiveKind::Start;
-        Self {
-            kind,
-            reason,
-            lasts,
-        }
-    }
-}
-
 /// The use of a group, as it applies to one member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct GroupClock {
-    /// The strongest motive of any member.
-    pub motive: Option<Motive>,
+    /// The strongest reason of any member.
+    pub reason: Option<UpReason>,
     /// Time since any member was last used.
     pub unused_for: Duration,
 }
@@ -196,15 +121,6 @@ impl ScheduleAges {
     }
 }
 
-/// Activity of the functions that depend, directly or not, on this one.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Dependents {
-    /// A dependent that has requests now, or is not up yet though it should be.
-    pub waiting: Option<FunctionId>,
-    /// The most recently used dependent, with the time since that use.
-    pub called: Option<(Duration, FunctionId)>,
-}
-
 /// A number of replicas, while the rules are applied one after another.
 struct Target {
     replicas: u32,
@@ -228,6 +144,11 @@ impl Target {
             reason,
             lasts: Some(time),
         }
+    }
+
+    fn for_reason(replicas: u32, cause: &UpReason, input: &ScaleInput<'_>) -> Self {
+        let time = holds_for(cause, input.idle_timeout());
+        Self::lasting(replicas, cause.reason.clone(), time)
     }
 
     /// Enforces a minimum, which becomes the reason if it adds replicas.
@@ -335,7 +256,7 @@ fn apply_stay_up(input: &ScaleInput<'_>, target: &mut Target) {
 
 /// Adds a replica to a needed function whose frozen pods do not come back. Kubernetes still counts
 /// them, so the function would be less available than one that starts from zero.
-fn surge_for_lost_pods(input: &ScaleInput<'_>, need: Option<&Motive>, target: &mut Target) {
+fn surge_for_lost_pods(input: &ScaleInput<'_>, need: Option<&UpReason>, target: &mut Target) {
     let workload = &input.workload;
     // An autoscaler would remove the replica.
     if workload.lost_pods == 0 || !workload.can_surge || input.autoscaler.is_some() {
@@ -370,7 +291,7 @@ fn surge_for_starved_pod(
 }
 
 /// Returns the replicas that the function's use calls for.
-fn target_by_use(input: &ScaleInput<'_>, need: Option<&Motive>) -> Target {
+fn target_by_use(input: &ScaleInput<'_>, need: Option<&UpReason>) -> Target {
     if let Some(target) = target_by_autoscaler(input, need) {
         return target;
     }
@@ -384,10 +305,10 @@ fn target_by_use(input: &ScaleInput<'_>, need: Option<&Motive>) -> Target {
     }
 
     if input.replicas_requested > 0
-        && let Some(motive) = input.reason_not_to_stop()
+        && let Some(delay) = input.reason_not_to_stop()
     {
         let replicas = input.replicas_requested.max(input.replicas_min());
-        return Target::lasting(replicas, motive.reason, motive.lasts);
+        return Target::for_reason(replicas, &delay, input);
     }
 
     input
@@ -397,7 +318,7 @@ fn target_by_use(input: &ScaleInput<'_>, need: Option<&Motive>) -> Target {
 
 /// Keeps the replicas that an external autoscaler has set. Returns `None` if the gateway decides:
 /// without an autoscaler, and for the steps from and to zero.
-fn target_by_autoscaler(input: &ScaleInput<'_>, need: Option<&Motive>) -> Option<Target> {
+fn target_by_autoscaler(input: &ScaleInput<'_>, need: Option<&UpReason>) -> Option<Target> {
     let autoscaler = input.autoscaler?;
     let requested = input.replicas_requested;
     if requested == 0 {
@@ -408,11 +329,11 @@ fn target_by_autoscaler(input: &ScaleInput<'_>, need: Option<&Motive>) -> Option
         let reason = Reason::Autoscaler(autoscaler.clone());
         return Some(Target::indefinite(requested, reason));
     }
-    need.map(|need| Target::lasting(requested, need.reason.clone(), need.lasts))
+    need.map(|need| Target::for_reason(requested, need, input))
 }
 
 /// Returns the replicas of a needed function that no external autoscaler controls.
-fn target_when_needed(input: &ScaleInput<'_>, need: &Motive) -> Target {
+fn target_when_needed(input: &ScaleInput<'_>, need: &UpReason) -> Target {
     let requested = input.replicas_requested;
     let floor = input.floor();
     let by_triggers = input.triggers.unwrap_or(0);
@@ -421,13 +342,14 @@ fn target_when_needed(input: &ScaleInput<'_>, need: &Motive) -> Target {
         // Remove the extra replica that replaced a pod. The next rule would keep it.
         if input.has_extra_replica() {
             let replicas = input.floor_without_surge().max(by_triggers);
-            return Target::lasting(replicas, Reason::Replacement, need.lasts);
+            let lasts = holds_for(need, input.idle_timeout());
+            return Target::lasting(replicas, Reason::Replacement, lasts);
         }
 
         // Replicas above the floor were requested by the owner: they stay while the function is
         // needed.
         if input.triggers.is_none() || requested == 0 {
-            return Target::lasting(requested.max(floor), need.reason.clone(), need.lasts);
+            return Target::for_reason(requested.max(floor), need, input);
         }
     }
 
@@ -435,16 +357,17 @@ fn target_when_needed(input: &ScaleInput<'_>, need: &Motive) -> Target {
 }
 
 /// Returns the replicas of a needed function that scales by demand or by triggers.
-fn target_by_load(input: &ScaleInput<'_>, need: &Motive) -> Target {
+fn target_by_load(input: &ScaleInput<'_>, need: &UpReason) -> Target {
     let requested = input.replicas_requested;
     let by_triggers = input.triggers.unwrap_or(0);
+    let lasts = holds_for(need, input.idle_timeout());
 
     // The higher recommendation wins: that of the demand rule, or that of the triggers.
     let mut target = match demand_recommendation(input, Some(need)) {
         Some((replicas, summary)) if replicas > by_triggers => {
-            Target::lasting(replicas, Reason::Demand(summary), need.lasts)
+            Target::lasting(replicas, Reason::Demand(summary), lasts)
         }
-        _ => Target::lasting(by_triggers.max(input.floor()), Reason::Triggers, need.lasts),
+        _ => Target::lasting(by_triggers.max(input.floor()), Reason::Triggers, lasts),
     };
 
     // Demand and triggers are reported only if they resize a running function. A start from zero
@@ -458,7 +381,7 @@ fn target_by_load(input: &ScaleInput<'_>, need: &Motive) -> Target {
 /// Returns the demand rule's replicas within the function's other rules, with its measurements.
 fn demand_recommendation(
     input: &ScaleInput<'_>,
-    need: Option<&Motive>,
+    need: Option<&UpReason>,
 ) -> Option<(u32, DemandSummary)> {
     let demand = input.demand?;
     let replicas = match need {
@@ -471,7 +394,7 @@ fn demand_recommendation(
 /// Returns whether the scaler must learn of the next call at once.
 fn must_notice_call(
     input: &ScaleInput<'_>,
-    need: Option<&Motive>,
+    need: Option<&UpReason>,
     target: &Target,
     may_freeze: MayFreeze,
 ) -> bool {
@@ -548,8 +471,9 @@ pub(crate) fn own_activity(input: &ScaleInput<'_>) -> OwnActivity {
         return OwnActivity::default();
     }
 
-    let busy = input.own_use_now().is_some();
-    let since_used = input.since_own_use();
+    let uses = input.own_uses();
+    let busy = uses.is_ongoing();
+    let since_used = uses.since_latest();
 
     let was_used_recently = since_used.is_some_and(|age| age < input.idle_timeout());
     let is_triggered = input.triggers_above_minimum().is_some();
@@ -575,7 +499,8 @@ pub(crate) fn own_activity(input: &ScaleInput<'_>) -> OwnActivity {
 /// [`own_activity`] changes. The function itself may stay up for its dependents meanwhile.
 pub(crate) fn recheck_on_own_activity(input: &ScaleInput<'_>, decision: &mut Decision) {
     let unused_in = input
-        .since_own_use()
+        .own_uses()
+        .since_latest()
         .and_then(|age| remaining(input.idle_timeout(), age));
     decision.recheck_within(unused_in);
     decision.recheck_within(input.pending_wake);
@@ -587,65 +512,12 @@ pub(crate) fn recheck_on_own_activity(input: &ScaleInput<'_>, decision: &mut Dec
     }
 }
 
-/// Returns a member's own reason to be up. Its minimum of replicas is none, and neither is a
-/// failed rollout or a risk to its data: the rest of its group sleeps without it.
-pub(crate) fn own_motive(input: &ScaleInput<'_>) -> Option<Motive> {
-    if input.is_left_stopped() {
-        return None;
-    }
-    if input.keeps_group_up && input.needed_now().is_none() {
-        return Some(Motive::start(Reason::NotOff, KEEP_RECHECK));
-    }
-    if let Some(need) = input.own_need() {
-        return Some(need);
-    }
-
-    // One started member starts the others, also if the gateway that began the wake has failed.
-    let timeout = input.idle_timeout();
-    if let Some(lasts) = input.since_start.and_then(|age| remaining(timeout, age)) {
-        return Some(Motive::start(Reason::RecentStart, lasts));
-    }
-
-    // A member that has to run would wait for ever for a dependency that sleeps with the group.
-    let has_to_run = input.replicas_min() > 0 || input.is_stranded();
-    if has_to_run
-        && input.replicas_requested == 0
-        && let Some(blocker) = &input.blocked_by
-        && blocker.kind == BlockerKind::Function
-    {
-        let reason = Reason::BlockedByDependency(blocker.clone());
-        return Some(Motive::start(reason, KEEP_RECHECK));
-    }
-
-    let is_triggered = input.triggers_above_minimum().is_some();
-    if input.replicas_requested == 0 {
-        if is_triggered {
-            return Some(Motive::start(Reason::Triggers, KEEP_RECHECK));
-        }
-        return None;
-    }
-    if is_triggered {
-        return Some(Motive::keep(Reason::Triggers, KEEP_RECHECK));
-    }
-    if input.stay_up == Some(StayUp::SwitchBlocked) {
-        return Some(Motive::keep(Reason::ServiceObstacle, KEEP_RECHECK));
-    }
-    input
-        .own_reason_not_to_stop()
-        .or_else(|| input.motive_of_new_replicas())
-}
-
-/// Returns the rest of a period after `elapsed`, or `None` if it is over.
-fn remaining(period: Duration, elapsed: Duration) -> Option<Duration> {
-    period.checked_sub(elapsed).filter(|left| !left.is_zero())
-}
-
 impl ScaleInput<'_> {
-    fn idle_timeout(&self) -> Duration {
+    pub(crate) fn idle_timeout(&self) -> Duration {
         self.schedule.idle_timeout(self.spec)
     }
 
-    fn replicas_min(&self) -> u32 {
+    pub(crate) fn replicas_min(&self) -> u32 {
         self.keep_up.replicas.min(self.replicas_max())
     }
 
@@ -663,9 +535,7 @@ impl ScaleInput<'_> {
         self.workload.has_pausable_autoscaler
             && self.stay_up.is_none()
             && self.replicas_min() == 0
-            && self.workload.running_job.is_none()
-            && self.protected_work().is_none()
-            && self.workload.rollout != Rollout::Failed
+            && !self.delays_in_force().any(|delay| delay.reason.is_work())
     }
 
     /// Returns the minimum replicas of a needed function: the larger of `ReplicasAtStart` and
@@ -703,7 +573,7 @@ impl ScaleInput<'_> {
     }
 
     /// Returns whether a gateway has to undo its stop, since no connection could end that sleep.
-    fn is_stranded(&self) -> bool {
+    pub(crate) fn is_stranded(&self) -> bool {
         let must_run = match self.stay_up {
             Some(StayUp::Unwakeable) => true,
             Some(StayUp::Harmful) => self.spec.wakes_on_service,
@@ -732,16 +602,8 @@ impl ScaleInput<'_> {
     /// Makes the inactivity timeout of all earlier uses end `ago`, as `slimfaas sleep` asks.
     pub(crate) fn end_timeout(&mut self, ago: Duration) {
         let expired = self.idle_timeout().saturating_add(ago);
-        let ages = [
-            self.since_call.as_mut(),
-            self.since_any_call.as_mut(),
-            self.since_rollout.as_mut(),
-            self.since_start.as_mut(),
-            self.keep_up.since_wake_up.as_mut(),
-            self.dependents.called.as_mut().map(|(age, _)| age),
-            Some(&mut self.since_seen),
-        ];
-        for age in ages.into_iter().flatten() {
+        let others = self.since_start.iter_mut().chain([&mut self.since_seen]);
+        for age in self.uses.ages_mut().chain(others) {
             if *age >= ago {
                 *age = expired.max(*age);
             }
@@ -751,15 +613,15 @@ impl ScaleInput<'_> {
     /// Drops all use by programs, for an `Off` period that began `ago`. A release, or a scale-up by
     /// hand, during that period still counts, and so does a daily Job during `OnClick`.
     pub(crate) fn ignore_use(&mut self, ago: Duration) {
-        self.waiting = 0;
-        self.in_flight = 0;
-        self.has_direct_connections = false;
-        self.has_unknown_connections = false;
-        self.since_call = None;
-        self.since_any_call = None;
-        self.dependents = Dependents::default();
+        self.uses = self.uses.only(|reason| {
+            matches!(
+                reason,
+                Reason::Rollout | Reason::DailyJob(_) | Reason::KeptUp(_)
+            )
+        });
+        self.delays
+            .retain(|reason| *reason != Reason::UnknownConnections);
         self.triggers = None;
-        self.awake_when_never_called = false;
 
         // KEDA may start its own workload, but not the group.
         if self.autoscaler.is_some_and(Autoscaler::decides_zero)
@@ -802,7 +664,7 @@ impl ScaleInput<'_> {
             .map_or(0, |grace| grace.replicas.min(self.replicas_requested))
     }
 
-    fn triggers_above_minimum(&self) -> Option<u32> {
+    pub(crate) fn triggers_above_minimum(&self) -> Option<u32> {
         self.triggers
             .filter(|replicas| *replicas > self.replicas_min())
     }
@@ -812,48 +674,21 @@ impl ScaleInput<'_> {
         self.replicas_requested >= replicas && self.replicas_ready > 0
     }
 
-    /// Lists the function's own uses, with the age of each.
-    fn own_uses(&self) -> impl Iterator<Item = (Duration, Reason)> {
-        let since_any_call = if self.spec.wakes_with_any {
-            self.since_any_call
-        } else {
-            None
-        };
-        let since_assumed_call = match self.since_call {
-            None if self.awake_when_never_called => Some(self.since_seen),
-            _ => None,
-        };
-
-        let wake_up = Reason::KeptUp(KeepUpSetting::WakeUp);
-        let uses = [
-            (self.since_call, Reason::Call),
-            (self.keep_up.since_wake_up, wake_up),
-            (self.since_rollout, Reason::Rollout),
-            (since_any_call, Reason::AnyCalled),
-            (since_assumed_call, Reason::NeverCalled),
-        ];
-        uses.into_iter()
-            .filter_map(|(age, reason)| Some((age?, reason)))
-    }
-
-    fn since_own_use(&self) -> Option<Duration> {
-        self.own_uses().map(|(age, _)| age).min()
-    }
-
-    /// Returns the latest use of the function or of a dependent, with its age.
-    fn latest_use(&self) -> Option<(Duration, Reason)> {
-        let called = self.dependents.called.clone();
-        let by_dependent = called.map(|(age, dependent)| (age, Reason::DependentCalled(dependent)));
-        self.own_uses()
-            .chain(by_dependent)
-            .min_by_key(|(age, _)| *age)
+    /// Returns the uses without those of dependents.
+    fn own_uses(&self) -> Uses {
+        self.uses.only(|reason| {
+            !matches!(
+                reason,
+                Reason::DependentWaiting(_) | Reason::DependentCalled(_)
+            )
+        })
     }
 
     /// Returns the time since the function, its group or a dependent was last used.
     pub(crate) fn unused_for(&self) -> Duration {
         match &self.group {
             Some(group) => group.unused_for,
-            None => self.latest_use().map_or(self.since_seen, |(age, _)| age),
+            None => self.uses.since_latest().unwrap_or(self.since_seen),
         }
     }
 
@@ -862,133 +697,51 @@ impl ScaleInput<'_> {
         if self.is_left_stopped() {
             return true;
         }
-        self.needed_now().is_none() && self.unused_for() >= time
+        !self.uses.is_ongoing() && self.unused_for() >= time
     }
 
     /// Returns whether more than a schedule asks for the function, or its wake has already begun.
     pub(crate) fn is_in_demand(&self) -> bool {
-        let mut unscheduled = self.clone();
-        unscheduled.keep_up = KeepUp::default();
-        unscheduled.pending_wake = None;
+        let unscheduled = self
+            .uses
+            .only(|reason| !matches!(reason, Reason::KeptUp(_)));
 
         let deadline = self.workload.progress_deadline();
-        unscheduled.own_need().is_some()
+        !unscheduled.in_force(self.idle_timeout()).is_empty()
             || self.keep_up.setting >= Some(KeepUpSetting::Hold)
             || self.triggers_above_minimum().is_some()
             || self.since_start.is_some_and(|age| age < deadline)
     }
 
     /// Returns the reason why the function or its group is needed, if there is one.
-    pub(crate) fn need(&self) -> Option<Motive> {
-        let own = self.own_need();
-        if self.needed_now().is_some() || !self.starts_with_group() {
+    pub(crate) fn need(&self) -> Option<UpReason> {
+        let own = self.needs().into_iter().next();
+        if self.uses.is_ongoing() || !self.starts_with_group() {
             return own;
         }
-        self.group_motive(MotiveKind::Start).or(own)
+        self.reason_of_group(ReasonEffect::Start).or(own)
     }
 
-    fn group_motive(&self, kind: MotiveKind) -> Option<Motive> {
-        let motive = self.group.as_ref()?.motive.clone();
-        motive.filter(|motive| motive.kind == kind)
+    fn reason_of_group(&self, effect: ReasonEffect) -> Option<UpReason> {
+        let reason = self.group.as_ref()?.reason.clone();
+        reason.filter(|reason| reason.effect == effect)
     }
 
-    /// Returns the most immediate reason why the function itself is needed.
-    fn own_need(&self) -> Option<Motive> {
-        let timeout = self.idle_timeout();
-        if let Some(reason) = self.needed_now() {
-            return Some(Motive::start(reason, timeout.max(BUSY_RECHECK_MIN)));
-        }
+    /// Returns why an unneeded function keeps running for now. A Job comes last, since it delays
+    /// the stop only once the group is no longer up.
+    fn reason_not_to_stop(&self) -> Option<UpReason> {
+        let (jobs, others): (Vec<_>, Vec<_>) = self
+            .delays_in_force()
+            .partition(|delay| delay.reason.job().is_some());
 
-        if let Some((age, reason)) = self.latest_use()
-            && let Some(lasts) = remaining(timeout, age)
-        {
-            return Some(Motive::start(reason, lasts));
-        }
-
-        self.pending_wake
-            .map(|lasts| Motive::start(Reason::RecentStart, lasts))
-    }
-
-    fn needed_now(&self) -> Option<Reason> {
-        let dependent = self.dependents.waiting.clone();
-        self.own_use_now()
-            .or(dependent.map(Reason::DependentWaiting))
-    }
-
-    fn own_use_now(&self) -> Option<Reason> {
-        if self.waiting > 0 {
-            Some(Reason::WaitingRequests)
-        } else if self.in_flight > 0 {
-            Some(Reason::Busy)
-        } else if self.has_direct_connections {
-            Some(Reason::DirectConnections)
-        } else if let Some(job) = self.workload.daily_job.clone() {
-            Some(Reason::DailyJob(job))
-        } else if self.workload.rollout == Rollout::Unfinished {
-            Some(Reason::Rollout)
-        } else {
-            self.keep_up.as_use().map(Reason::KeptUp)
-        }
-    }
-
-    /// Returns why an unneeded function keeps running for now.
-    fn reason_not_to_stop(&self) -> Option<Motive> {
-        if self.workload.rollout == Rollout::Failed {
-            return Some(Motive::keep(Reason::FailedRollout, KEEP_RECHECK));
-        }
-
-        let job = self.workload.running_job.clone();
-        self.own_reason_not_to_stop()
-            .or_else(|| self.group_motive(MotiveKind::Keep))
-            .or(job.map(|job| Motive::keep(Reason::RunningJob(job), KEEP_RECHECK)))
-    }
-
-    fn own_reason_not_to_stop(&self) -> Option<Motive> {
-        let reason = if self.has_unknown_connections {
-            Reason::UnknownConnections
-        } else if self.open_attempts > 0 && self.schedule.calendar.mode.is_off() {
-            Reason::FinishingCalls
-        } else if let Some(kind) = self.protected_work() {
-            Reason::Working(kind)
-        } else {
-            Reason::DependentUp(self.lingering_dependent.clone()?)
-        };
-        Some(Motive::keep(reason, KEEP_RECHECK))
-    }
-
-    /// Returns the work that delays the stop. A member that stays up anyway keeps only what it calls.
-    fn protected_work(&self) -> Option<WorkKind> {
-        let keeps_pods = self.stay_up.is_some() || self.replicas_requested <= self.replicas_min();
-        // A freeze interrupts work too.
-        let stays_up =
-            (keeps_pods && !self.can_freeze()) || self.workload.rollout == Rollout::Failed;
-        if stays_up || self.work_delay.min(self.unused_for()) >= WORK_DELAY_MAX {
-            return None;
-        }
-        self.work
-    }
-
-    /// Gives replicas one inactivity timeout after their start, or after this gateway first saw
-    /// them.
-    fn motive_of_new_replicas(&self) -> Option<Motive> {
-        // The function may have been called just before this gateway first saw it. A peer may know
-        // its last call, but not its work.
-        let wait = match self.since_call {
-            None => self.idle_timeout(),
-            Some(_) => self.idle_timeout().min(FIRST_REPORT_WAIT),
-        };
-        if let Some(left) = remaining(wait, self.since_seen) {
-            return Some(Motive::keep(Reason::FoundRunning, left));
-        }
-
-        self.grace
-            .map(|grace| Motive::keep(Reason::RecentStart, grace.left))
+        let of_group = self.reason_of_group(ReasonEffect::Keep);
+        others.into_iter().chain(of_group).chain(jobs).next()
     }
 
     fn may_freeze(&self, reason: &Reason) -> MayFreeze {
         match reason {
             // The obstacle keeps the other members running, and they may call this one.
-            Reason::ServiceObstacle if self.group_motive(MotiveKind::Keep).is_some() => {
+            Reason::ServiceObstacle if self.reason_of_group(ReasonEffect::Keep).is_some() => {
                 MayFreeze::No
             }
             Reason::Frozen
@@ -1004,7 +757,7 @@ impl ScaleInput<'_> {
         }
     }
 
-    fn can_freeze(&self) -> bool {
+    pub(crate) fn can_freeze(&self) -> bool {
         let Some(pods) = &self.frozen else {
             return false;
         };
@@ -1025,8 +778,8 @@ impl ScaleInput<'_> {
         }
     }
 
-    /// Keeps as many replicas of an unneeded function as a call would start, if they can be frozen.
-    fn target_when_frozen(&self) -> Option<Target> {
+    /// Returns the time for which an unneeded function is frozen instead of stopped.
+    pub(crate) fn time_frozen(&self) -> Option<Duration> {
         // The kernel thaws a pod for any connection.
         if self.schedule.calendar.mode.is_off() {
             return None;
@@ -1040,7 +793,12 @@ impl ScaleInput<'_> {
         }
 
         let stops_after = self.idle_timeout().saturating_add(freeze_for);
-        let left = remaining(stops_after, self.unused_for())?;
+        remaining(stops_after, self.unused_for())
+    }
+
+    /// Keeps as many replicas of an unneeded function as a call would start, if they can be frozen.
+    fn target_when_frozen(&self) -> Option<Target> {
+        let left = self.time_frozen()?;
         let replicas = if self.restores_replicas() {
             self.replicas_requested
         } else {
@@ -1057,8 +815,8 @@ impl ScaleInput<'_> {
             return Target::indefinite(min, reason);
         }
 
-        match self.motive_of_new_replicas() {
-            Some(motive) => Target::lasting(requested, motive.reason, motive.lasts),
+        match self.reason_of_new_replicas() {
+            Some(cause) => Target::for_reason(requested, &cause, self),
             None => Target::indefinite(min, Reason::Idle),
         }
     }

@@ -5,25 +5,27 @@
 //! that a text changes at most every ten seconds.
 
 mod queue;
+mod reasons;
 mod summary;
 
 use std::time::Duration;
 
 use slimfaas_config::plural::counted;
-use slimfaas_model::agent::{BUSY_CPUS, WORK_DELAY_MAX, WorkKind};
-use slimfaas_model::example::{UseExample, UseState};
 use slimfaas_model::failure::{FailureSeverity, StartFailure};
-use slimfaas_model::keep_up::KeepUpSetting;
 use slimfaas_model::problem::Problem;
 use slimfaas_model::scaling::freeze::{FrozenPods, MayFreeze};
 use slimfaas_model::scaling::group::SleepAbility;
 use slimfaas_model::scaling::schedule::{CalendarState, WakeMode};
-use slimfaas_model::service::{DirectConnections, StopBlocker};
+use slimfaas_model::service::StopBlocker;
 use slimfaas_model::spec::FunctionSpec;
 pub use slimfaas_model::status::FunctionState;
 use slimfaas_model::time::duration::millis;
 
 pub use self::queue::QueueSummary;
+pub use self::reasons::{
+    ListedReason, ReasonDetail, ReasonList, ReasonSummary, age_of, because, obstacle_behind,
+    present_example,
+};
 pub use self::summary::summarize;
 use crate::decide::{Decision, Reason, ReplicaConflict};
 use crate::demand::{DemandReason, DemandSummary};
@@ -99,6 +101,10 @@ pub struct ExplainInput<'a> {
     pub replicas_requested: u32,
     /// Replicas that can serve.
     pub replicas_ready: u32,
+    /// The function's own reasons to be up, if it has any.
+    pub reasons: Option<ReasonSummary>,
+    /// One of those reasons is a conflict that its owner has to resolve. It is not among `problems`.
+    pub has_obstacle: bool,
     /// The scaler's last decision, and its age. `None`: this orchestrator does not scale, or the
     /// function is new.
     pub decision: Option<(&'a Decision, Duration)>,
@@ -114,16 +120,10 @@ pub struct ExplainInput<'a> {
     pub failure: Option<Failure<'a>>,
     /// The step that a start is waiting for.
     pub start_step: Option<&'static str>,
-    /// The most recent call, if there was one.
-    pub last_call: Option<LastCall<'a>>,
+    /// This gateway knows of a call.
+    pub was_called: bool,
     /// Freeze state of the pods; `None` if freezing is not enabled.
     pub frozen: Option<FrozenPods>,
-    /// Requests that replicas are serving.
-    pub in_flight: u32,
-    /// The most relevant call through a gateway. Its path is not for every reader of the text.
-    pub gateway_use: Option<UseExample>,
-    /// Connections that bypass the gateways.
-    pub direct: DirectConnections,
     /// The reason why the function's Services do not allow it to sleep.
     pub stop_blocker: Option<&'a StopBlocker>,
     /// Requests that wait for a replica or a slot.
@@ -153,15 +153,6 @@ pub struct Failure<'a> {
     pub lasts: Duration,
 }
 
-/// The most recent call of a function.
-#[derive(Clone, Copy, Debug)]
-pub struct LastCall<'a> {
-    /// Time since the call.
-    pub age: Duration,
-    /// Name of the caller; `None`: unknown, or outside the cluster.
-    pub by: Option<&'a str>,
-}
-
 /// A problem that an operator has to solve.
 struct Alert {
     concern: Concern,
@@ -184,7 +175,7 @@ pub fn explain(input: &ExplainInput<'_>) -> Explanation {
     text += &input.queue.describe_waits();
     let since = input.unchanged_for.map(|age| input.unix_millis_ago(age));
     let until = input
-        .sleeps_in()
+        .sleeps_in(state)
         .map(|delay| input.now.saturating_add(millis(delay)));
     let mut explanation = Explanation {
         state,
@@ -220,7 +211,10 @@ impl ExplainInput<'_> {
             return Some(Alert::new(urgent.concern, text));
         }
 
-        let minor = self.minor_alert()?;
+        let Some(minor) = self.minor_alert() else {
+            let alert = Alert::new(Concern::Annotation, state_text.to_owned());
+            return self.has_obstacle.then_some(alert);
+        };
         let text = format!("{} {state_text}", minor.text);
         Some(Alert::new(minor.concern, text))
     }
@@ -432,166 +426,24 @@ impl ExplainInput<'_> {
     }
 
     fn awake_by_use(&self) -> String {
-        if self.in_flight > 0 {
-            return self.busy();
+        if let Some(reasons) = &self.reasons
+            && reasons.has_traffic
+        {
+            return reasons.text.clone();
         }
-        let Some((decision, age)) = self.decision else {
+        let Some((decision, _)) = self.decision else {
             return "Up. This gateway does not scale it.".to_owned();
         };
-        if let Some(text) = self.direct_use() {
-            return text;
-        }
-        if let Some(text) = self.describe_up_without_timeout(decision) {
-            return text;
+        if decision.may_freeze == MayFreeze::Yes && !self.has_obstacle {
+            return "Not in use. Its pods are frozen as soon as they are quiet.".to_owned();
         }
 
-        match self.sleeps_in() {
-            Some(sleeps_in) => self.up_until_timeout(decision, age, sleeps_in),
-            None if decision.keep_up.replicas == 0 => {
-                format!("Up{}.", self.and_because())
+        match &self.reasons {
+            Some(reasons) => format!("{}{}", reasons.text, self.not_frozen()),
+            None if decision.replicas < self.replicas_ready => {
+                "Not needed any more; stops as soon as all gateways agree.".to_owned()
             }
-            None => self.up_at_minimum(decision),
-        }
-    }
-
-    fn busy(&self) -> String {
-        if let Some(example) = &self.gateway_use
-            && example.state == UseState::Open
-            && example.request.is_empty()
-        {
-            let connections = counted(self.in_flight, "relayed connection");
-            return format!("In use: {connections} open.{}", self.and_waiting());
-        }
-
-        let requests = counted(self.in_flight, "request");
-        match self.waiting {
-            0 => format!("Busy: {requests} in flight."),
-            1 => format!("Busy: {requests} in flight, 1 more waits for a slot."),
-            waiting => format!("Busy: {requests} in flight, {waiting} more wait for a slot."),
-        }
-    }
-
-    fn direct_use(&self) -> Option<String> {
-        if self.direct.is_unknown {
-            let text = "Up because it had direct connections, and the agent of its node has \
-                        stopped reporting.";
-            return Some(text.to_owned());
-        }
-        if self.direct.open == 0 {
-            return None;
-        }
-
-        let connections = counted(self.direct.open, "direct connection");
-        if self.direct.callers.is_empty() {
-            return Some(format!("In use: {connections} open."));
-        }
-        let callers = self.direct.callers.join(", ");
-        let mut text = format!("In use: {connections} open, from {callers}.");
-        if self
-            .direct
-            .callers
-            .iter()
-            .any(|caller| may_be_istio_proxy(caller))
-        {
-            text += " Istio keeps idle connections for an hour, unless a DestinationRule sets \
-                     idleTimeout.";
-        }
-        Some(text)
-    }
-
-    /// Describes a function whose stop depends on something other than its inactivity timeout.
-    /// Returns `None` for any other function.
-    fn describe_up_without_timeout(&self, decision: &Decision) -> Option<String> {
-        if decision.reason == Reason::ServiceObstacle
-            && let Some(cause) = self.stop_blocker
-        {
-            let cause = sentence(&cause.to_string());
-            return Some(format!(
-                "Not in use, but stays up, since callers of its Services could be refused: {cause}"
-            ));
-        }
-        if is_open_ended(&decision.reason) && decision.wants_replicas() {
-            return Some(format!("Stays up{}.", self.and_because()));
-        }
-
-        if decision.may_freeze == MayFreeze::Yes {
-            return Some("Not in use. Its pods are frozen as soon as they are quiet.".to_owned());
-        }
-
-        let is_needed = decision.needed_for.is_some();
-        if !is_needed && decision.replicas < self.replicas_ready {
-            return Some("Not needed any more; stops as soon as all gateways agree.".to_owned());
-        }
-
-        match &decision.reason {
-            Reason::Autoscaler(autoscaler) => {
-                Some(format!("Up for as long as {autoscaler} wants."))
-            }
-            Reason::Triggers if !is_needed => {
-                Some("Up because of its triggers (SlimFaas/Scale).".to_owned())
-            }
-            _ => None,
-        }
-    }
-
-    fn up_at_minimum(&self, decision: &Decision) -> String {
-        let (begin, setting) = match decision.keep_up.setting {
-            Some(KeepUpSetting::Minimum) | None => ("Always up", KeepUpSetting::Minimum),
-            Some(setting) => ("Up", setting),
-        };
-        let minimum = describe_setting(setting, self.spec);
-        format!("{begin}: {minimum}.{}", self.not_frozen())
-    }
-
-    /// Describes the latest use, and what happens without another one.
-    fn up_until_timeout(&self, decision: &Decision, age: Duration, sleeps_in: Duration) -> String {
-        // A call after the decision replaces its reason, as it would in the next decision.
-        let was_called_since = self.last_call.is_some_and(|call| call.age <= age);
-        let reason = if was_called_since {
-            &Reason::Call
-        } else {
-            &decision.reason
-        };
-        if let Reason::DependentWaiting(function) = reason {
-            return format!("Up because {function} depends on it and is in use.");
-        }
-
-        if matches!(reason, Reason::MemberWaiting(_) | Reason::MemberUp(_)) {
-            return format!("Up{}.", self.and_because());
-        }
-
-        let cause = self.latest_use(reason);
-        let end = match decision.keep_up.replicas {
-            0 => "Sleeps".to_owned(),
-            min => format!("Goes back to {}", counted(min, "replica")),
-        };
-        let left = span(sleeps_in);
-        if decision.calendar.mode.is_off() {
-            return format!("{cause} {end} in {left}.");
-        }
-        format!(
-            "{cause} {end} in {left} unless called.{}",
-            self.not_frozen()
-        )
-    }
-
-    fn latest_use(&self, reason: &Reason) -> String {
-        match reason {
-            Reason::WaitingRequests | Reason::Busy | Reason::DirectConnections | Reason::Call => {
-                self.called()
-            }
-            Reason::KeptUp(KeepUpSetting::WakeUp) => "Up because its schedule woke it.".to_owned(),
-            Reason::DependentCalled(function) => {
-                format!("Up because {function} depends on it and was called.")
-            }
-            Reason::AnyCalled => {
-                "Up because some function was called, and it wakes with any.".to_owned()
-            }
-            Reason::NeverCalled => "Up because it has not been called yet.".to_owned(),
-            Reason::FoundRunning => {
-                "Was up when this gateway discovered it; no request since then.".to_owned()
-            }
-            reason => format!("Up: {}.", because(reason, self.spec)),
+            None => format!("Up{}.", self.and_because()),
         }
     }
 
@@ -611,17 +463,6 @@ impl ExplainInput<'_> {
         match self.frozen.as_ref().and_then(FrozenPods::why_not) {
             Some(cause) => format!(" Its pods are not frozen when idle: {}", sentence(cause)),
             None => String::new(),
-        }
-    }
-
-    fn called(&self) -> String {
-        match self.last_call {
-            Some(LastCall {
-                age,
-                by: Some(caller),
-            }) => format!("Last request {} ago, by {caller}.", span(age)),
-            Some(LastCall { age, by: None }) => format!("Last request {} ago.", span(age)),
-            None => "Was called.".to_owned(),
         }
     }
 
@@ -656,7 +497,7 @@ impl ExplainInput<'_> {
                 format!("Stopped by another client {} ago.", span(time))
             }
             (ScaleCause::SleepRequest, _) => format!("{asleep}, at an operator's request."),
-            (ScaleCause::Rules, Some((decision, _))) if self.last_call.is_some() => {
+            (ScaleCause::Rules, Some((decision, _))) if self.was_called => {
                 // The replicas change before the scaler records the cause.
                 if decision.reason == Reason::SleepRequested {
                     return format!("{asleep}, at an operator's request.");
@@ -670,36 +511,12 @@ impl ExplainInput<'_> {
     }
 
     /// Time until the function sleeps unless it is called; `None`: it sleeps, or never does.
-    fn sleeps_in(&self) -> Option<Duration> {
-        let (decision, age) = self.decision?;
-        let kept_up_by = decision
-            .group
-            .as_ref()
-            .and_then(|group| group.kept_up_by.as_ref());
-        let is_group_kept_up = kept_up_by.is_some_and(|member| is_open_ended(&member.reason));
-        if is_open_ended(&decision.reason) || is_group_kept_up || self.is_kept_awake() {
+    fn sleeps_in(&self, state: FunctionState) -> Option<Duration> {
+        let (decision, _) = self.decision?;
+        if state != FunctionState::Awake || decision.dry_run.is_some() {
             return None;
         }
-        if self.replicas_requested <= decision.keep_up.replicas {
-            return None;
-        }
-
-        // A decision made during a start includes the deadline for readiness, and is replaced only
-        // after readiness.
-        let mut needed_for = decision.needed_for?.saturating_sub(age);
-        let has_started = self.replicas_ready >= self.replicas_requested;
-        if has_started {
-            needed_for = needed_for.min(decision.idle_timeout);
-        }
-
-        // Calls to a function that is up cause no decision, and prolong the last one.
-        let since_call = if self.in_flight > 0 || self.direct.is_in_use() {
-            Some(Duration::ZERO)
-        } else {
-            self.last_call.map(|call| call.age)
-        };
-        let by_call = since_call.and_then(|since| decision.idle_timeout.checked_sub(since));
-        Some(needed_for.max(by_call.unwrap_or_default()))
+        self.reasons.as_ref()?.sleeps_in
     }
 
     fn and_draining(&self) -> &'static str {
@@ -756,25 +573,6 @@ impl Failure<'_> {
     }
 }
 
-/// Returns whether a function with this reason stays up regardless of its inactivity timeout.
-fn is_open_ended(reason: &Reason) -> bool {
-    matches!(
-        reason,
-        Reason::Paused
-            | Reason::KeptUp(KeepUpSetting::Pause)
-            | Reason::FailedRollout
-            | Reason::HarmfulStop
-            | Reason::ServiceObstacle
-            | Reason::NotOff
-            | Reason::FinishingCalls
-            | Reason::Working(_)
-            | Reason::StopsAfter(_)
-            | Reason::DependentUp(_)
-            | Reason::RunningJob(_)
-            | Reason::DailyJob(_)
-    )
-}
-
 /// Describes a conflict and its remedy.
 fn describe_conflict(conflict: &ReplicaConflict) -> String {
     let manager = match &conflict.manager {
@@ -786,78 +584,6 @@ fn describe_conflict(conflict: &ReplicaConflict) -> String {
          Remove spec.replicas from its manifest, or see docs/guides/gitops.md.",
         conflict.replicas
     )
-}
-
-/// Describes `reason` as a clause that can follow "because".
-pub fn because(reason: &Reason, spec: &FunctionSpec) -> String {
-    match reason {
-        Reason::WaitingRequests => "a request waits for it".to_owned(),
-        Reason::Busy => "it has requests in flight".to_owned(),
-        Reason::DirectConnections => "it has direct connections".to_owned(),
-        Reason::ServiceObstacle => "its Services cannot be switched to the gateway".to_owned(),
-        Reason::NotOff => "it runs whenever it is not off".to_owned(),
-        Reason::Call => "it was called".to_owned(),
-        Reason::KeptUp(setting) => describe_setting(*setting, spec),
-        Reason::ScheduledOff => "it is off by its schedule".to_owned(),
-        Reason::Working(kind) => describe_work(*kind),
-        Reason::FinishingCalls => "queued calls are still running".to_owned(),
-        Reason::DependentWaiting(function) => format!("{function} depends on it and is needed"),
-        Reason::DependentCalled(function) => format!("{function} depends on it and was called"),
-        Reason::DependentUp(function) => format!("{function} depends on it and is still up"),
-        Reason::AnyCalled => "it wakes with any function".to_owned(),
-        Reason::NeverCalled => "it has not been called yet".to_owned(),
-        Reason::FoundRunning => "it was up when this gateway discovered it".to_owned(),
-        Reason::Idle => "it is not in use".to_owned(),
-        Reason::SleepRequested => "an operator asked it to sleep".to_owned(),
-        Reason::RecentStart => "it was woken or scaled up recently".to_owned(),
-        Reason::Frozen => "it is not in use and is frozen".to_owned(),
-        Reason::BlockedByDependency(blocker) => format!("{blocker} is not ready"),
-        Reason::StartsAfterStop => "its old pods are still terminating".to_owned(),
-        Reason::AwaitsTurn => "it awaits its turn among scheduled starts".to_owned(),
-        Reason::Unschedulable => "no node has room for another pod".to_owned(),
-        Reason::Demand(demand) => demanded(demand),
-        Reason::Autoscaler(autoscaler) => format!("{autoscaler} sets its replicas"),
-        Reason::Triggers => "its triggers ask for it".to_owned(),
-        Reason::Replacement => {
-            "a frozen pod that did not answer or get its requests back is replaced".to_owned()
-        }
-        Reason::DryRun => "its namespace is in a dry run".to_owned(),
-        Reason::Paused => "SlimFaas/Paused is Stopped".to_owned(),
-        Reason::StoppedByOwner => "its owner has scaled it to zero".to_owned(),
-        Reason::Rollout => "it has a new pod template".to_owned(),
-        Reason::FailedRollout => "its rollout has failed, which sleep would hide".to_owned(),
-        Reason::HarmfulStop => "it is not safe to stop".to_owned(),
-        Reason::UnknownConnections => "the agent of its node has stopped reporting".to_owned(),
-        Reason::MemberWaiting(member) => format!("{} of its group is needed", member.name),
-        Reason::MemberUp(member) => format!("{} keeps its group awake", member.name),
-        Reason::StopsAfter(member) => format!(
-            "it stops after {} (callers stop first, members with a claim last)",
-            member.name
-        ),
-        Reason::RunningJob(job) | Reason::DailyJob(job) => format!("the Job {job} is running"),
-    }
-}
-
-fn describe_setting(setting: KeepUpSetting, spec: &FunctionSpec) -> String {
-    match setting {
-        KeepUpSetting::Minimum => format!("SlimFaas/ReplicasMin is {}", spec.replicas_min),
-        KeepUpSetting::ScheduledMinimum => {
-            "it has a minimum of replicas at this time of day".to_owned()
-        }
-        KeepUpSetting::WakeUp => "its schedule wakes it".to_owned(),
-        KeepUpSetting::AwakePeriod => "SlimFaas/Schedule keeps it awake".to_owned(),
-        KeepUpSetting::Hold => "`slimfaas wake` holds it awake".to_owned(),
-        KeepUpSetting::Pause => "SlimFaas/Paused is Up".to_owned(),
-    }
-}
-
-fn describe_work(kind: WorkKind) -> String {
-    let work = match kind {
-        WorkKind::Cpu => &format!("it needs more than {BUSY_CPUS} CPU"),
-        WorkKind::Process => "it runs a process that `kubectl exec` has left behind",
-    };
-    let limit = exactly(WORK_DELAY_MAX);
-    format!("{work}, which delays the stop for at most {limit} after the last use")
 }
 
 /// Returns a suffix that names a limited ability, or nothing for the full one.
@@ -994,12 +720,6 @@ pub fn capitalized(text: &str) -> String {
 fn sentence(text: &str) -> String {
     let text = text.trim_end_matches(['.', '\n', ' ']);
     format!("{text}.")
-}
-
-/// Guesses from a caller's `namespace/name` whether it is a gateway or a waypoint of Istio.
-fn may_be_istio_proxy(caller: &str) -> bool {
-    let mut words = caller.split(['/', '-']);
-    words.any(|word| matches!(word, "istio" | "waypoint"))
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! Decides for the members of a group together: one clock, one start, and one ordered stop. Pure.
 //!
-//! Each member has its own motive to be up, and the strongest one applies to all. Without any, the
+//! Each member has its own reasons to be up, and the strongest one applies to all. Without any, the
 //! members stop in the order of `stop_order`. During a start, callers from outside wait for the
 //! members that `wake_progress` names.
 
@@ -16,14 +16,15 @@ use slimfaas_model::scaling::freeze::MayFreeze;
 use slimfaas_model::scaling::group::GroupPhase;
 use slimfaas_model::spec::Dependency;
 use slimfaas_platform::clock::Tick;
-use slimfaas_registry::decision::{Blocker, BlockerKind, GroupDecision, MemberReason, RequestHold};
+use slimfaas_registry::decision::{
+    Blocker, BlockerKind, GroupDecision, MemberReason, ReasonEffect, RequestHold, UpReason,
+};
 
 pub(crate) use self::stop_order::{MemberCallers, StopStage};
 use self::stop_order::{RunningMember, StopOrder};
 pub(crate) use self::wake_progress::{MemberReadiness, WakeProgress};
-use crate::decide::{
-    self, Decision, GroupClock, KEEP_RECHECK, Motive, MotiveKind, Reason, ScaleInput,
-};
+use crate::decide::{self, Decision, GroupClock, Reason, ScaleInput};
+use crate::reasons::{KEEP_RECHECK, holds_for};
 
 /// Interval at which a start is checked for its turn, for a broken member and for its deadline.
 pub(crate) const START_RECHECK: Duration = Duration::from_secs(1);
@@ -96,19 +97,19 @@ pub(crate) struct GroupOutcome {
     /// The decision for each member, in their order.
     pub decisions: Vec<Decision>,
     /// The effect on the members' dependencies outside of the group.
-    pub motive_for_dependencies: Option<MotiveKind>,
+    pub effect_on_dependencies: Option<ReasonEffect>,
 }
 
-/// A motive with the member that has it.
-struct MemberMotive {
+/// The reason that keeps a group up, with the member that has it.
+struct StrongestReason {
     member: FunctionId,
-    motive: Motive,
+    cause: UpReason,
 }
 
-impl MemberMotive {
-    /// Returns the motive as it applies to `member`.
-    fn seen_by(&self, member: &FunctionId) -> Motive {
-        let own_reason = &self.motive.reason;
+impl StrongestReason {
+    /// Returns the reason as it applies to `member`.
+    fn seen_by(&self, member: &FunctionId) -> UpReason {
+        let own_reason = &self.cause.reason;
 
         // These reasons report no use. They are passed on unchanged, so that no member is thawed.
         let is_assumed = matches!(own_reason, Reason::FoundRunning | Reason::NeverCalled);
@@ -119,9 +120,9 @@ impl MemberMotive {
         } else {
             Reason::MemberUp(self.member.clone())
         };
-        Motive {
+        UpReason {
             reason,
-            ..self.motive
+            ..self.cause
         }
     }
 }
@@ -138,11 +139,11 @@ pub(crate) fn decide(
         .map(|member| decide::decide(&member.input))
         .collect();
 
-    let kind = strongest.as_ref().map(|strongest| strongest.motive.kind);
-    let is_up = match kind {
-        Some(MotiveKind::Start) => true,
+    let effect = strongest.as_ref().map(|strongest| strongest.cause.effect);
+    let is_up = match effect {
+        Some(ReasonEffect::Start) => true,
         // A reason not to stop does not end a sleep that has begun.
-        Some(MotiveKind::Keep) => !members
+        Some(ReasonEffect::Keep) => !members
             .iter()
             .any(|member| member.is_stopped() || member.is_frozen()),
         None => false,
@@ -164,7 +165,7 @@ pub(crate) fn decide(
         let awaited = order_stop(members, &mut decisions);
         describe_stop(members, &decisions, awaited)
     };
-    let motive_for_dependencies = motive_for_dependencies(members, group.phase, kind);
+    let effect_on_dependencies = effect_on_dependencies(members, group.phase, effect);
 
     let group = Arc::new(group);
     for (member, decision) in members.iter().zip(&mut decisions) {
@@ -176,19 +177,19 @@ pub(crate) fn decide(
         if group.phase == GroupPhase::Starting {
             decision.recheck_within(Some(START_RECHECK));
         }
-        if kind != Some(MotiveKind::Start) {
+        if effect != Some(ReasonEffect::Start) {
             decision.awaits_call = true;
         }
     }
 
     GroupOutcome {
         decisions,
-        motive_for_dependencies,
+        effect_on_dependencies,
     }
 }
 
-/// Gives each member the strongest motive and the latest use of any, and returns that motive.
-fn share_clock(members: &mut [GroupMember<'_>]) -> Option<MemberMotive> {
+/// Gives each member the strongest reason and the latest use of any, and returns that reason.
+fn share_clock(members: &mut [GroupMember<'_>]) -> Option<StrongestReason> {
     // The rejected calls of a paused member are no use of its group.
     let unused_for = members
         .iter()
@@ -204,34 +205,30 @@ fn share_clock(members: &mut [GroupMember<'_>]) -> Option<MemberMotive> {
         member.input.work_delay = work_delay;
     }
 
-    let strongest =
-        members
-            .iter()
-            .filter_map(own_motive)
-            .max_by_key(|MemberMotive { motive, .. }| {
-                // A start follows from a call, which is the better explanation while it lasts.
-                let is_cause = motive.reason != Reason::RecentStart;
-                (
-                    motive.kind,
-                    motive.reason.is_awaited(),
-                    is_cause,
-                    motive.lasts,
-                )
-            });
-
+    let strongest = strongest_reason(members);
     for member in members {
-        let motive = strongest
+        let reason = strongest
             .as_ref()
             .map(|strongest| strongest.seen_by(member.id));
-        member.input.group = Some(GroupClock { motive, unused_for });
+        member.input.group = Some(GroupClock { reason, unused_for });
     }
     strongest
 }
 
-fn own_motive(member: &GroupMember<'_>) -> Option<MemberMotive> {
-    Some(MemberMotive {
-        motive: decide::own_motive(&member.input)?,
-        member: member.id.clone(),
+fn strongest_reason(members: &[GroupMember<'_>]) -> Option<StrongestReason> {
+    let timeout = members.first()?.input.idle_timeout();
+    let candidates = members.iter().filter_map(|member| {
+        Some(StrongestReason {
+            cause: member.input.reason_for_group()?,
+            member: member.id.clone(),
+        })
+    });
+
+    candidates.max_by_key(|StrongestReason { cause, .. }| {
+        // A start follows from a call, which is the better explanation while it lasts.
+        let is_origin = cause.reason != Reason::RecentStart;
+        let lasts = holds_for(cause, timeout);
+        (cause.effect, cause.reason.is_awaited(), is_origin, lasts)
     })
 }
 
@@ -256,15 +253,15 @@ fn order_start(members: &[GroupMember<'_>], awaited: &[FunctionId], decisions: &
     }
 }
 
-fn describe_start(awaited: Vec<FunctionId>, strongest: Option<MemberMotive>) -> GroupDecision {
+fn describe_start(awaited: Vec<FunctionId>, strongest: Option<StrongestReason>) -> GroupDecision {
     let phase = if awaited.is_empty() {
         GroupPhase::Awake
     } else {
         GroupPhase::Starting
     };
-    let kept_up_by = strongest.map(|MemberMotive { member, motive }| MemberReason {
+    let kept_up_by = strongest.map(|StrongestReason { member, cause }| MemberReason {
         member,
-        reason: motive.reason,
+        reason: cause.reason,
     });
     GroupDecision {
         phase,
@@ -338,7 +335,7 @@ fn stays_up_after_work(members: &[GroupMember<'_>]) -> bool {
     let mut members = members.to_vec();
     let mut decisions = Vec::new();
     for member in &mut members {
-        member.input.workload.running_job = None;
+        member.input.delays.retain(|delay| delay.job().is_none());
         decisions.push(decide::decide(&member.input));
     }
     order_stop(&members, &mut decisions).is_empty() && all_stay_up(&decisions)
@@ -389,27 +386,29 @@ fn running_members<'a>(
     running
 }
 
-/// Returns what a group with the `strongest` motive asks of its dependencies. The motive of a
+/// Returns what a group whose reasons have the `strongest` effect asks of its dependencies. That of a
 /// dependent is passed on in a weaker form, or groups that depend on each other would never sleep.
-fn motive_for_dependencies(
+fn effect_on_dependencies(
     members: &[GroupMember<'_>],
     phase: GroupPhase,
-    strongest: Option<MotiveKind>,
-) -> Option<MotiveKind> {
-    let is_needed = strongest == Some(MotiveKind::Start);
-    let own = members.iter().filter_map(motive_without_dependents).max();
+    strongest: Option<ReasonEffect>,
+) -> Option<ReasonEffect> {
+    let is_needed = strongest == Some(ReasonEffect::Start);
+    let own = members.iter().filter_map(effect_without_dependents).max();
 
     match phase {
-        GroupPhase::Starting | GroupPhase::Awake if is_needed => own.or(Some(MotiveKind::Keep)),
+        GroupPhase::Starting | GroupPhase::Awake if is_needed => own.or(Some(ReasonEffect::Keep)),
         GroupPhase::Starting | GroupPhase::Awake => own,
-        GroupPhase::Stopping => Some(MotiveKind::Keep),
+        GroupPhase::Stopping => Some(ReasonEffect::Keep),
         GroupPhase::Idle | GroupPhase::Asleep => None,
     }
 }
 
-fn motive_without_dependents(member: &GroupMember<'_>) -> Option<MotiveKind> {
+fn effect_without_dependents(member: &GroupMember<'_>) -> Option<ReasonEffect> {
     let mut input = member.input.clone();
-    input.dependents.waiting = None;
-    input.lingering_dependent = None;
-    decide::own_motive(&input).map(|motive| motive.kind)
+    let is_own =
+        |reason: &Reason| !matches!(reason, Reason::DependentWaiting(_) | Reason::DependentUp(_));
+    input.uses = input.uses.only(is_own);
+    input.delays.retain(is_own);
+    input.reason_for_group().map(|reason| reason.effect)
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::keep_up::KeepUp;
+use slimfaas_model::keep_up::{KeepUp, KeepUpSetting};
 use slimfaas_model::plan::ScaleToZero;
 use slimfaas_model::scaling::autoscaler::Autoscaler;
 use slimfaas_model::scaling::group::{ForcedStop, SleepAbility};
@@ -15,15 +15,17 @@ use slimfaas_model::scaling::workload::{RecordedSleep, Rollout, WakeStep};
 use slimfaas_model::spec::Dependency;
 use slimfaas_orchestrator::Orchestrator;
 use slimfaas_platform::clock::{Instant, Tick};
+use slimfaas_registry::decision::ReasonEffect;
 use slimfaas_registry::pod::PodState;
 use slimfaas_registry::usage::Usage;
 use slimfaas_registry::view::Function;
 
 use crate::changes::ReplicaChanges;
-use crate::decide::{Dependents, MotiveKind, Reason, ScaleInput, ScheduleAges, StayUp};
+use crate::decide::{Reason, ScaleInput, ScheduleAges, StayUp};
 use crate::demand::Needed;
 use crate::depends::DependentActivity;
 use crate::group::{GroupMember, MemberCallers, MemberReadiness, StopStage};
+use crate::reasons::{Uses, delays_of_workload};
 use crate::schedule::{self, ScheduleOutcome};
 use crate::tracker::DemandTracker;
 
@@ -55,7 +57,7 @@ pub(crate) struct TrackedFunction {
     /// The settings of the function's group, which replace its own.
     pub(crate) group_settings: Option<SleepSettings>,
     /// The effect of the last decision on the function's dependencies, beyond that of its own use.
-    pub(crate) motive_for_dependencies: Option<MotiveKind>,
+    pub(crate) effect_on_dependencies: Option<ReasonEffect>,
     /// Time at which an operator's request for sleep took effect.
     timeout_ended_at: Option<Tick>,
     /// Neither a use nor a change of the mode has followed that request.
@@ -153,7 +155,7 @@ impl TrackedFunction {
             lost_pods_max: 0,
             deadline: None,
             group_settings: None,
-            motive_for_dependencies: None,
+            effect_on_dependencies: None,
             timeout_ended_at: None,
             is_sleep_in_force: false,
             switch_blocked_since: None,
@@ -238,19 +240,11 @@ impl TrackedFunction {
             .group_settings
             .unwrap_or_else(|| self.own_settings(now.utc));
         let schedule = self.schedule_ages(settings, now.utc);
-        let mut workload = function.workload.clone();
-        if schedule.calendar.mode == WakeMode::Off {
-            workload.daily_job = None;
-        }
-        self.observe_mode(schedule.calendar.mode, workload.daily_job.is_some(), tick);
-
-        let last_wake = self.schedule_outcome(now.utc).last_wake;
-        let keep_up = KeepUp::new(
-            &function.spec,
-            schedule.calendar.mode,
-            schedule.overrides.replicas_min,
-            last_wake.map(|wake| between(wake, now.utc)),
-        );
+        let mode = schedule.calendar.mode;
+        let keep_up = KeepUp::new(&function.spec, mode, schedule.overrides.replicas_min);
+        let uses = self.uses(usage, keep_up, mode, now);
+        let has_daily_job = function.workload.daily_job.is_some() && mode != WakeMode::Off;
+        self.observe_mode(mode, has_daily_job, tick);
 
         let frozen = if function.plan.sleep.freezes {
             Some(function.live.freezing.track_pods(&function.pods, tick))
@@ -270,7 +264,7 @@ impl TrackedFunction {
             replicas_requested: function.replicas_requested,
             // A workload without a port is routable, and has no endpoint.
             replicas_ready: function.replicas_ready().max(function.replicas_routable()),
-            workload,
+            workload: function.workload.clone(),
             stay_up: reason_to_stay_up(function),
             ability: settings.ability,
             forced_stop: None,
@@ -279,15 +273,10 @@ impl TrackedFunction {
             has_starved_pod: function.resources.has_starved_pod,
             frozen,
 
-            // Traffic.
-            waiting: usage.waiting(),
-            in_flight: usage.calls.in_flight,
-            open_attempts: usage.queue.running.saturating_add(usage.queue.accepted),
-            has_direct_connections: usage.direct.open > 0,
-            has_unknown_connections: usage.direct.is_unknown,
-            work: function.live.direct.work(function.pods.iter(), tick),
+            // The evidence for its reasons.
+            uses,
+            delays: delays(function, usage, mode, tick),
             work_delay: self.work_delay(usage, tick),
-            since_call: age(usage.calls.last_call, tick),
 
             // Other sources of a replica count.
             schedule,
@@ -297,7 +286,6 @@ impl TrackedFunction {
 
             // Scaling history.
             since_seen: self.first_seen.until(tick),
-            since_rollout: self.rollout_ended_at.map(|at| at.until(tick)),
             since_start: self.changes.since_start(tick),
             was_replacing: self.was_replacing,
             lost_pods_max: self.lost_pods_max,
@@ -305,16 +293,41 @@ impl TrackedFunction {
             pending_wake: self.changes.pending_wake(tick),
 
             // Filled in by the caller.
-            since_any_call: None,
-            awake_when_never_called: false,
-            dependents: Dependents::default(),
             blocked_by: None,
             group: None,
-            lingering_dependent: None,
             demand: None,
         };
         self.apply_stop_order(settings, &mut input);
         input
+    }
+
+    /// Lists the function's own uses.
+    fn uses(&mut self, usage: &Usage, keep_up: KeepUp, mode: WakeMode, now: Moment) -> Uses {
+        let tick = Tick::of(now.at);
+        let workload = &self.function.workload;
+        let mut uses = Uses::of_traffic(usage, tick);
+
+        if let Some(job) = &workload.daily_job
+            && mode != WakeMode::Off
+        {
+            uses.add_ongoing(Reason::DailyJob(Arc::clone(job)));
+        }
+        if workload.rollout == Rollout::Unfinished {
+            uses.add_ongoing(Reason::Rollout);
+        }
+        if let Some(setting) = keep_up.as_use() {
+            uses.add_ongoing(Reason::KeptUp(setting));
+        }
+
+        // Times of day apply on every day, so a weekend or a holiday has to overrule them.
+        if !mode.is_off() {
+            let last_wake = self.schedule_outcome(now.utc).last_wake;
+            let age = last_wake.map(|wake| between(wake, now.utc));
+            uses.add_ended(Reason::KeptUp(KeepUpSetting::WakeUp), age);
+        }
+        let since_rollout = self.rollout_ended_at.map(|at| at.until(tick));
+        uses.add_ended(Reason::Rollout, since_rollout);
+        uses
     }
 
     /// Lets a schedule or a person stop a function that idleness cannot, and starts it again once
@@ -472,23 +485,27 @@ impl TrackedFunction {
         Some(tracker.recommend(&self.function, usage, replicas_min..=replicas_max, now))
     }
 
-    /// Summarizes how the dependents use this function. The start of a dependent counts as a use
-    /// until it ends, so that this function does not sleep right after a slow start.
-    pub(crate) fn update_dependents(
+    /// Adds the uses by dependents. The start of a dependent counts as a use until it ends, so that
+    /// this function does not sleep right after a slow start.
+    pub(crate) fn add_dependents(
         &mut self,
         activity: DependentActivity,
+        uses: &mut Uses,
         now: Tick,
-    ) -> Dependents {
+    ) {
         self.track_dependent_start(&activity, now);
+
+        if let Some(dependent) = activity.busy.or(activity.starting) {
+            uses.add_ongoing(Reason::DependentWaiting(dependent));
+        }
 
         let last_start = self
             .dependent_start
             .as_ref()
             .map(|start| (start.seen_at.until(now), start.dependent.clone()));
-        let uses = activity.used.into_iter().chain(last_start);
-        Dependents {
-            waiting: activity.busy.or(activity.starting),
-            called: uses.min_by_key(|(age, _)| *age),
+        let ended = activity.used.into_iter().chain(last_start);
+        if let Some((age, dependent)) = ended.min_by_key(|(age, _)| *age) {
+            uses.add_ended(Reason::DependentCalled(dependent), Some(age));
         }
     }
 
@@ -545,6 +562,23 @@ impl CachedSchedule {
     fn holds_at(&self, now: DateTime<Utc>) -> bool {
         self.computed_at <= now && self.outcome.next_change.is_none_or(|change| now < change)
     }
+}
+
+/// Lists the function's own reasons to keep replicas that are not in use.
+fn delays(function: &Function, usage: &Usage, mode: WakeMode, now: Tick) -> Vec<Reason> {
+    let mut delays = delays_of_workload(&function.workload);
+    if usage.direct.is_unknown {
+        delays.push(Reason::UnknownConnections);
+    }
+
+    let has_open_attempts = usage.queue.running > 0 || usage.queue.accepted > 0;
+    if has_open_attempts && mode.is_off() {
+        delays.push(Reason::FinishingCalls);
+    }
+
+    let work = function.live.direct.work(function.pods.iter(), now);
+    delays.extend(work.map(Reason::Working));
+    delays
 }
 
 /// Returns the record of a stop for sleep. A paused member stops even while its group is used.

@@ -6,7 +6,8 @@
 //!
 //! Start with [`decide`], the rule for one function. `input` collects its inputs from the
 //! function's usage, `depends`, `schedule`, `changes`, [`demand`] (fed by `tracker`)
-//! and [`triggers`] (fed by [`scraper`]). `group` combines the members of a group, `agenda`
+//! and [`triggers`] (fed by [`scraper`]), and `reasons` makes one list of them.
+//! `group` combines the members of a group, `agenda`
 //! selects the functions to decide for, and `turns` staggers scheduled starts.
 //! [`Scaler`] publishes the decisions, and acts on them within
 //! its [`Leadership`] and the backoff of `attempts`; `scale_down` drains pods first. [`explain`]
@@ -25,6 +26,7 @@ mod group;
 mod input;
 mod leadership;
 pub mod preview;
+mod reasons;
 mod scale_down;
 mod schedule;
 pub mod scraper;

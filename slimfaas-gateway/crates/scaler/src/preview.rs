@@ -13,6 +13,7 @@ use slimfaas_registry::view::Function;
 use crate::decide::{Reason, ScheduleAges};
 use crate::group::{self, GroupMember, WakeProgress};
 use crate::input::{Moment, TrackedFunction, group_member};
+use crate::reasons::Uses;
 
 /// The risk of a member for which [`may_have_outbound_work`] holds, and its remedy.
 pub const OUTBOUND_WORK_ADVICE: &str = "work that arrives over an outbound connection, as from a \
@@ -124,6 +125,11 @@ fn idle_member<'a>(
 
     input.schedule = ScheduleAges::default();
     input.keep_up = KeepUp::unscheduled(&function.spec);
+    input.uses = Uses::default();
+    if let Some(setting) = input.keep_up.as_use() {
+        input.uses.add_ongoing(Reason::KeptUp(setting));
+    }
+    input.delays.clear();
     input.triggers = None;
     input.frozen = None;
     input.grace = None;

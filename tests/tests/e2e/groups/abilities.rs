@@ -85,7 +85,7 @@ fn stop_and_start(app: &Application<'_>, replicas: &MemberReplicas, cause: &str)
     let data_pod = pod_ids(app, "app=notes")?;
     app.form_group(IDLE)?;
     wait("why names the ability and its limit", TIMEOUT, || {
-        let why = unwrapped(&app.installation.slimfaas(&["why", app.name])?);
+        let why = unwrapped(&app.installation.slimfaas(&["why", "--verbose", app.name])?);
         ensure!(why.contains(ABILITY) && why.contains(cause), "{why}");
         Ok(Some(()))
     })?;

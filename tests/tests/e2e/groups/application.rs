@@ -218,7 +218,7 @@ impl Application<'_> {
             let function = format!("{member}.{}", self.fixture.namespace);
             text += &section(
                 &format!("why {member}"),
-                self.installation.slimfaas(&["why", &function]),
+                self.installation.slimfaas(&["why", "--verbose", &function]),
             );
         }
 

@@ -32,7 +32,7 @@ pub(super) fn jobs_delay_sleep_and_leaving_restores_all(app: &Application<'_>) -
     wait_suspended(fixture, WHILE_ASLEEP)?;
     let member = format!("web.{}", fixture.namespace);
     wait("the Job explains the delay", TIMEOUT, || {
-        let why = app.installation.slimfaas(&["why", &member])?;
+        let why = app.installation.slimfaas(&["why", "--verbose", &member])?;
         ensure!(why.contains("Job"), "{why}");
         Ok(Some(()))
     })?;

@@ -185,7 +185,7 @@ fn check_stays_asleep(app: &Application<'_>, argo: &ArgoApplication, samples: us
 
 fn check_advice(app: &Application<'_>) -> Result<()> {
     let member = format!("web.{}", app.fixture.namespace);
-    let why = app.installation.slimfaas(&["why", &member])?;
+    let why = app.installation.slimfaas(&["why", "--verbose", &member])?;
     ensure!(why.matches(&documented_setting()?).count() == 1, "{why}");
     ensure!(!why.contains("attention"), "{why}");
     Ok(())

@@ -43,7 +43,7 @@ pub(super) fn daily_jobs_run_on_time_and_missed_runs_are_skipped(
     app.wait_asleep()?;
     let member = format!("web.{}", app.fixture.namespace);
     wait("the history names the skipped runs", TIMEOUT, || {
-        let why = app.installation.slimfaas(&["why", &member])?;
+        let why = app.installation.slimfaas(&["why", "--verbose", &member])?;
         ensure!(
             why.contains("CronJob daily") && why.contains("CronJob hourly"),
             "{why}"

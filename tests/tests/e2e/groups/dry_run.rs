@@ -316,7 +316,7 @@ fn follow_remedies(twins: &[Twin<'_>]) -> Result<()> {
 }
 
 fn check_commands(app: &Application<'_>) -> Result<()> {
-    let why = app.installation.slimfaas(&["why", app.name])?;
+    let why = app.installation.slimfaas(&["why", "--verbose", app.name])?;
     ensure!(why.contains("Dry run: it would be asleep now."), "{why}");
 
     for verb in ["sleep", "wake"] {

@@ -147,9 +147,9 @@ fn wait_left_alone(app: &Application<'_>, reason: &str) -> Result<()> {
 
     let web = format!("web.{}", app.fixture.namespace);
     wait("why names the mesh", TIMEOUT, || {
-        let why = unwrapped(&app.installation.slimfaas(&["why", &web])?);
+        let why = unwrapped(&app.installation.slimfaas(&["why", "--verbose", &web])?);
         ensure!(why.contains(reason), "{why}");
-        ensure!(why.contains("Stays up because it runs whenever"), "{why}");
+        ensure!(why.contains("cannot sleep when idle"), "{why}");
         Ok(Some(()))
     })?;
     app.check_awake(&replicas)

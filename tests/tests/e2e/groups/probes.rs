@@ -46,7 +46,7 @@ pub(super) fn a_chain_answers_before_its_pods_are_ready(app: &Application<'_>) -
 
     let member = format!("web.{}", app.fixture.namespace);
     wait("why explains the wake", TIMEOUT, || {
-        let why = app.installation.slimfaas(&["why", &member])?;
+        let why = app.installation.slimfaas(&["why", "--verbose", &member])?;
         ensure!(
             why.contains("web after") && why.contains("api after"),
             "{why}"

@@ -1,7 +1,8 @@
 //! A forgotten tab behind an ingress, and the button of an `OnClick` period. The suite
 //! `applications` has the same with Chromium.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
+use serde_json::Value;
 use slimfaas_tests::http1::{Connection, status_of};
 
 use super::application::{Application, IDLE};
@@ -28,12 +29,23 @@ pub(super) fn only_the_button_wakes_the_group(app: &Application<'_>) -> Result<(
         std::thread::sleep(IDLE);
 
         let member = format!("web.{}", app.fixture.namespace);
-        let why = app.installation.slimfaas(&["why", &member])?;
+        let why = app.installation.slimfaas(&["why", "--verbose", &member])?;
         ensure!(why.contains("/socket"), "{why}");
         Ok(Some(socket))
     })?;
     app.form_group(IDLE)?;
-    wait_explained(app, "OnClick")?;
+    wait("the report advises OnClick", TIMEOUT, || {
+        let report = app.installation.slimfaas(&["report", "--output=json"])?;
+        let report: Value = serde_json::from_str(&report)?;
+        let mut groups = report["Groups"].as_array().into_iter().flatten();
+        let group = groups.find(|group| group["Name"] == app.name);
+        let causes = &group.context("the report lacks the group")?["KeptAwakeBy"];
+        ensure!(
+            causes[0]["Remedy"].to_string().contains("OnClick"),
+            "{causes}"
+        );
+        Ok(Some(()))
+    })?;
 
     app.annotate(&[ON_CLICK])?;
     app.wait_asleep()?;

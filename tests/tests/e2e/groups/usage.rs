@@ -127,7 +127,7 @@ fn outlasts_three_timeouts(app: &Application<'_>, caller: &str) -> Result<()> {
 pub(super) fn wait_explained(app: &Application<'_>, text: &str) -> Result<()> {
     let member = format!("web.{}", app.fixture.namespace);
     wait(&format!("why says {text:?}"), TIMEOUT, || {
-        let why = app.installation.slimfaas(&["why", &member])?;
+        let why = app.installation.slimfaas(&["why", "--verbose", &member])?;
         let words: Vec<_> = why.split_whitespace().collect();
         ensure!(words.join(" ").contains(text), "{why}");
         Ok(Some(()))

@@ -48,7 +48,7 @@ pub(super) fn a_job_of_five_timeouts_finishes_once(app: &Application<'_>) -> Res
         Ok((log(app)? == "started").then_some(()))
     })?;
 
-    check_work_finishes(app, "worker, because it needs more than 0.1 CPU")
+    check_work_finishes(app, "because worker needs more than 0.1 CPU")
 }
 
 pub(super) fn a_process_left_by_exec_finishes(app: &Application<'_>) -> Result<()> {
@@ -64,7 +64,7 @@ pub(super) fn a_process_left_by_exec_finishes(app: &Application<'_>) -> Result<(
     app.deploy(&[REDIS])?;
     shell(app, "redis-0", COMMAND)?;
 
-    check_work_finishes(app, "redis, because it runs a process that `kubectl exec`")
+    check_work_finishes(app, "because redis runs a process that `kubectl exec`")
 }
 
 pub(super) fn idle_servers_delay_no_stop(app: &Application<'_>) -> Result<()> {
@@ -84,7 +84,7 @@ pub(super) fn idle_servers_delay_no_stop(app: &Application<'_>) -> Result<()> {
     let mut delayed = None;
     wait("all members are at zero", TIMEOUT, || {
         let why = why(app)?;
-        if why.contains("which delays the stop") {
+        if why.contains("Stays up for at most") {
             delayed = Some(why);
         }
         Ok((app.replicas()?.values().sum::<u64>() == 0).then_some(()))
@@ -100,7 +100,7 @@ fn check_work_finishes(app: &Application<'_>, explanation: &str) -> Result<()> {
     wait("why names the work and its limit", TIMEOUT, || {
         let why = why(app)?;
         ensure!(why.contains(explanation), "{why}");
-        ensure!(why.contains("at most 1 h"), "{why}");
+        ensure!(why.contains("Stays up for at most"), "{why}");
         Ok(Some(()))
     })?;
 
@@ -133,7 +133,11 @@ fn log(app: &Application<'_>) -> Result<String> {
 
 fn why(app: &Application<'_>) -> Result<String> {
     let group = format!("group/{}.{}", app.name, app.fixture.namespace);
-    Ok(single_line(&app.installation.slimfaas(&["why", &group])?))
+    Ok(single_line(&app.installation.slimfaas(&[
+        "why",
+        "--verbose",
+        &group,
+    ])?))
 }
 
 fn single_line(text: &str) -> String {

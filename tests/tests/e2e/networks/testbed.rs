@@ -311,7 +311,7 @@ impl<'a> Site<'a> {
     pub(super) fn why(&self) -> Result<String> {
         let function = format!("web.{}", self.shop.namespace);
         let namespace = &self.testbed.gateway.namespace;
-        let why = Testbed::slimfaas(&["why", &function, "--namespace", namespace])?;
+        let why = Testbed::slimfaas(&["why", "--verbose", &function, "--namespace", namespace])?;
         Ok(Vec::from_iter(why.split_whitespace()).join(" "))
     }
 

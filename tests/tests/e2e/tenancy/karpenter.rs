@@ -204,7 +204,9 @@ impl AutoscaledCluster<'_> {
         wait("`why` names the wait for a machine", TIMEOUT, || {
             let group = groups.next().context("there is no group")?;
             let function = format!("web.{}", group.namespace);
-            let why = self.installation.slimfaas(&["why", &function])?;
+            let why = self
+                .installation
+                .slimfaas(&["why", "--verbose", &function])?;
             let unwrapped = why.split_whitespace().collect::<Vec<_>>().join(" ");
             ensure!(unwrapped.contains("a machine is being started"), "{why}");
             Ok(Some(()))

@@ -13,12 +13,13 @@ use slimfaas_proxy::ApiRequest;
 use slimfaas_proxy::body::Body;
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_registry::view::Function;
+use slimfaas_scaler::explain::ReasonDetail;
 use slimfaas_scaler::{dependency_problems, explain, gitops};
 
 use super::access;
 use super::message::json;
 use super::state::Api;
-use crate::history::{use_advice, views};
+use crate::history::views;
 use crate::merge::{self, CallCounters, GatewayReport};
 use crate::peers::StatusQuery;
 
@@ -137,9 +138,11 @@ pub(super) fn own_group_report(
     member: &FunctionId,
 ) -> Option<GatewayReport<GroupOverview>> {
     let members = api.registry.view().with_group(member);
+    let mut view = api.history.explain_group(&members)?;
+    view.next_step = api.history.remedy_for(&members);
     Some(GatewayReport {
         is_leader: api.history.is_leader(),
-        view: api.history.explain_group(&members)?,
+        view,
     })
 }
 
@@ -147,7 +150,7 @@ fn describe(api: &Api, function: &Function) -> FunctionHistory {
     let id = &function.id;
     let view = api.registry.view();
     let history = &api.history;
-    let explanation = history.explain(function);
+    let explanation = history.explain(function, ReasonDetail::Requests);
     let now_ms = clock::unix_millis();
 
     let dependency_problems =
@@ -156,9 +159,6 @@ fn describe(api: &Api, function: &Function) -> FunctionHistory {
             .filter(|(owner, _)| owner == id)
             .map(|(_, problem)| problem)
             .collect();
-
-    let mut advice = gitops::advice(function.workload.gitops);
-    advice.extend(use_advice::advise(function));
 
     FunctionHistory {
         name: id.name.to_string(),
@@ -171,7 +171,7 @@ fn describe(api: &Api, function: &Function) -> FunctionHistory {
         demand: history.demand(id).map(|demand| explain::demanded(&demand)),
         triggers: function.live.triggers().triggers.clone(),
         dependency_problems,
-        advice,
+        advice: gitops::advice(function.workload.gitops),
         protection: function.live.protection.status(),
         denied: function.live.protection.denied(now_ms),
         steps: views::last_hour(&history.steps(id), now_ms),

@@ -5,33 +5,23 @@ use std::time::Duration;
 use slimfaas_model::function::{FunctionId, StoredPart};
 use slimfaas_model::scaling::group::DEFAULT_GRACE_PERIOD;
 use slimfaas_model::scaling::workload::RESTORE_NOTICE;
-use slimfaas_model::service::DirectConnections;
 use slimfaas_model::status::FunctionState;
 use slimfaas_platform::clock::{self, Tick};
+use slimfaas_registry::decision::Reason;
 use slimfaas_registry::start::StartPhase;
 use slimfaas_registry::view::Function;
 use slimfaas_scaler::explain::{
-    self, ExplainInput, Explanation, LastCall, QueueSummary, ScaleCause,
+    self, ExplainInput, Explanation, QueueSummary, ReasonDetail, ReasonList, ScaleCause,
+    obstacle_behind,
 };
 use slimfaas_store::Store;
 
 use super::History;
 
-/// Maximum difference between the times that two gateways assign to one direct connection. Each
-/// dates it by the agent's report, and tells its peers.
-const REPORT_SKEW: Duration = Duration::from_secs(1);
-
-/// Either [`explain::explain`] or [`explain::summarize`].
-type Wording = fn(&ExplainInput<'_>) -> Explanation;
-
 impl History {
     /// Returns the state of a function and the reason for it.
-    pub(crate) fn explain(&self, function: &Function) -> Explanation {
-        self.explain_by(function, explain::explain)
-    }
-
-    pub(super) fn explain_by(&self, function: &Function, wording: Wording) -> Explanation {
-        let mut explanation = self.explain_scaling(function, wording);
+    pub(crate) fn explain(&self, function: &Function, detail: ReasonDetail) -> Explanation {
+        let mut explanation = self.explain_scaling(function, detail);
         if function.workload.is_being_restored && !explanation.text.contains(RESTORE_NOTICE) {
             explanation.text = format!("{RESTORE_NOTICE}. {}", explanation.text);
         }
@@ -75,11 +65,23 @@ impl History {
     }
 
     /// Explains a function's number of replicas from its live counters and its recorded history.
-    fn explain_scaling(&self, function: &Function, wording: Wording) -> Explanation {
+    fn explain_scaling(&self, function: &Function, detail: ReasonDetail) -> Explanation {
         let now = clock::now();
         let calls = function.live.calls.total();
-        let direct = function.direct_connections();
-        let last_caller = caller_at(calls.last_call, function, &direct);
+        let reasons = ReasonList::of_function(function);
+
+        // The reasons name these conflicts already.
+        let mut problems = function.problems.to_vec();
+        let mut has_obstacle = false;
+        for entry in reasons.entries() {
+            if let Some(conflict) = obstacle_behind(function, &entry.up.reason) {
+                problems.retain(|problem| *problem != conflict.to_problem());
+                // A group shows the obstacles that keep all its members up.
+                has_obstacle |=
+                    function.spec.group.is_none() || entry.up.reason == Reason::HarmfulStop;
+            }
+        }
+
         let can_freeze = function.spec.freeze_for.is_some();
         // The record's copy of the queue is up to a second old.
         let queue = self
@@ -90,16 +92,15 @@ impl History {
         let mut input = ExplainInput {
             now: clock::unix_millis(),
             spec: &function.spec,
-            problems: &function.problems,
+            problems: &problems,
+            reasons: reasons.summarize(detail),
+            has_obstacle,
             replicas_requested: function.replicas_requested,
             replicas_ready: function.replicas_up(),
             start_step: function.live.start.reached().and_then(next_step),
-            last_call: last_call(calls.last_call, last_caller.as_deref(), Tick::of(now)),
+            was_called: calls.last_call != Tick::NEVER,
             frozen: can_freeze.then(|| function.frozen_pods()),
-            in_flight: calls.in_flight,
-            gateway_use: function.live.examples.overall(),
             waiting: calls.waiting,
-            direct,
             stop_blocker: function.services.stop_blocker.as_ref(),
             is_draining: function.live.is_draining(),
             queue: queue.unwrap_or_default(),
@@ -137,7 +138,10 @@ impl History {
         if input.failure.is_none() {
             input.replicas_ready = input.replicas_ready.max(function.replicas_routable());
         }
-        wording(&input)
+        match detail {
+            ReasonDetail::Lasting => explain::summarize(&input),
+            ReasonDetail::Callers | ReasonDetail::Requests => explain::explain(&input),
+        }
     }
 }
 
@@ -171,34 +175,6 @@ pub(super) fn long_drain_left(function: &Function) -> Option<Duration> {
 
 fn describe_expired_lease(name: &str) -> String {
     format!("no gateway holds the Lease {name}; check the API server and the gateways' logs")
-}
-
-fn last_call(at: Tick, caller: Option<&str>, now: Tick) -> Option<LastCall<'_>> {
-    if at == Tick::NEVER {
-        return None;
-    }
-    Some(LastCall {
-        age: at.until(now),
-        by: caller,
-    })
-}
-
-/// Returns who made the call at the time `at`, if this gateway knows it.
-pub(super) fn caller_at(
-    at: Tick,
-    function: &Function,
-    direct: &DirectConnections,
-) -> Option<String> {
-    if let Some(caller) = function.live.stats.callers.caller_at(at) {
-        return Some(caller.to_string());
-    }
-
-    let last_connection = function.live.direct.last_use()?;
-    if last_connection.until(at) >= REPORT_SKEW {
-        return None;
-    }
-    let caller = direct.callers.first()?;
-    Some(format!("{caller}, on a direct connection"))
 }
 
 /// Returns why the callers of a function's Services cannot wake it.

@@ -3,30 +3,31 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use slimfaas_api::group::{GroupOverview, GroupSummary, MemberOverview, MemberUse};
-use slimfaas_model::keep_up::KeepUpSetting;
+use slimfaas_api::group::{GroupOverview, GroupSummary, MemberOverview};
 use slimfaas_model::plan::ScaleToZero;
 use slimfaas_model::scaling::group::{GroupId, GroupPhase, SleepAbility};
 use slimfaas_model::scaling::schedule::CalendarState;
-use slimfaas_model::scaling::workload::{RESTORE_NOTICE, Rollout};
+use slimfaas_model::scaling::workload::RESTORE_NOTICE;
 use slimfaas_model::spec::Pause;
 use slimfaas_model::status::FunctionState;
-use slimfaas_platform::clock::{self, Tick};
-use slimfaas_registry::decision::{GroupDecision, Reason};
+use slimfaas_platform::clock;
+use slimfaas_registry::decision::Reason;
 use slimfaas_registry::view::Function;
 use slimfaas_scaler::explain::{
-    AWAITS_TURN, Concern, Explanation, asleep_for, at_most, because, describe_ability,
-    describe_calendar, span, summarize,
+    AWAITS_TURN, Concern, Explanation, ListedReason, ReasonDetail, ReasonList, asleep_for, at_most,
+    describe_ability, describe_calendar,
 };
 use slimfaas_scaler::gitops;
 use slimfaas_scaler::preview::{OUTBOUND_WORK_ADVICE, may_have_outbound_work};
 
-use super::History;
-use super::explanation::{caller_at, long_drain_left};
-use super::{last_wake, use_advice};
+use super::explanation::long_drain_left;
+use super::{History, last_wake};
 
 /// Maximum number of members that one sentence names.
 const NAMES_MAX: usize = 4;
+
+/// Maximum number of reasons that a group lists.
+const REASONS_MAX: usize = 16;
 
 /// Resolution of the hours slept: a tenth of an hour.
 const TENTH_HOUR_SECS: u64 = 360;
@@ -36,8 +37,10 @@ const TENTH_HOUR_SECS: u64 = 360;
 struct GroupOutlook {
     /// Time since the last member stopped.
     asleep_for: Option<Duration>,
-    /// Time until the inactivity timeout ends; `None` while the group is in use.
-    sleeps_in: Option<Duration>,
+    /// The sentences about the reasons that keep the whole group up.
+    reasons: Option<String>,
+    /// The strongest of these reasons, as a clause.
+    cause: Option<String>,
     /// Time until the last pod with a long grace period is killed.
     drain_left: Option<Duration>,
     /// The members and other objects whose pods run.
@@ -57,16 +60,25 @@ impl History {
     /// Describes the group of `members`. Returns `None` for a function outside of any group, and
     /// until the scaler has decided.
     pub(crate) fn explain_group(&self, members: &[Arc<Function>]) -> Option<GroupOverview> {
+        self.describe_group(members, ReasonDetail::Requests)
+    }
+
+    fn describe_group(
+        &self,
+        members: &[Arc<Function>],
+        detail: ReasonDetail,
+    ) -> Option<GroupOverview> {
         let id = members.first()?.group()?;
         let decision = members
             .iter()
             .find_map(|member| member.live.planned().group.clone())?;
-        let explanations: Vec<_> = members.iter().map(|member| self.explain(member)).collect();
-        let overviews = member_overviews(members, &explanations);
-        let running_job = members
+        let explanations: Vec<_> = members
             .iter()
-            .find_map(|member| member.workload.running_job.as_deref());
-        let outlook = outlook(members, &explanations);
+            .map(|member| self.explain(member, detail))
+            .collect();
+        let overviews = member_overviews(members, &explanations);
+        let reasons = ReasonList::of_group(members);
+        let outlook = outlook(members, &explanations, &reasons, detail);
 
         let mut group = GroupOverview {
             name: id.name.to_string(),
@@ -75,20 +87,23 @@ impl History {
             phase: decision.phase,
             state: state(decision.phase, &overviews, &outlook),
             reason: String::new(),
-            kept_up_by: kept_up_by(&decision, members),
+            reasons: list_reasons(&reasons, detail),
+            next_step: None,
             awaited: decision
                 .awaited
                 .iter()
                 .map(|member| member.name.to_string())
                 .collect(),
-            running_job: running_job.map(str::to_owned),
             relayed_connections: members
                 .iter()
                 .map(|member| member.live.direct.relayed.get())
                 .sum(),
             hours_slept: self.hours_slept(&id, members),
-            saved_requests: members.iter().map(|member| member.saved_requests()).sum(),
-            advice: advice(members, use_advice::advise),
+            saved_requests: members
+                .iter()
+                .map(|member| member.assumed().saved_requests())
+                .sum(),
+            advice: advice(members),
             members: overviews,
             last_wake: last_wake::of_members(members),
             woken_by: last_wake::waking_request(members),
@@ -104,36 +119,28 @@ impl History {
 
     /// Describes a group or a single function for the status of its namespace, as JSON.
     pub(crate) fn summarize(&self, members: &[Arc<Function>]) -> Option<String> {
-        let explanations: Vec<_> = members
+        let first = members.first()?;
+        let uses = members
             .iter()
-            .map(|member| self.explain_by(member, summarize))
-            .collect();
-        let overviews = member_overviews(members, &explanations);
-        if members.first()?.spec.group.is_none() {
-            let mut overview = overviews.into_iter().next()?;
-            if let Some(advice) = self.published_advice(members.first()?) {
-                overview.reason += &format!(" {advice}");
+            .filter_map(|member| self.published_use(member));
+
+        if first.spec.group.is_none() {
+            let mut overview = member_overview(first, &self.explain(first, ReasonDetail::Lasting));
+            for text in uses {
+                overview.reason += &format!(" {text}");
             }
             return serde_json::to_string_pretty(&overview).ok();
         }
 
-        let mut group = self.explain_group(members)?;
-        group.kept_up_by = None;
-        let mut outlook = GroupOutlook {
-            asleep_for: None,
-            sleeps_in: None,
-            drain_left: None,
-            ..outlook(members, &explanations)
-        };
-        outlook.calendar.until = None;
-
+        let mut group = self.describe_group(members, ReasonDetail::Lasting)?;
+        group.advice.extend(uses);
         let summary = GroupSummary {
-            reason: describe(&group, &outlook),
             name: group.name,
             phase: group.phase,
             state: group.state,
-            members: overviews,
-            advice: advice(members, |member| self.published_advice(member)),
+            reason: group.reason,
+            members: group.members,
+            advice: group.advice,
         };
         serde_json::to_string_pretty(&summary).ok()
     }
@@ -151,12 +158,8 @@ impl History {
     }
 }
 
-pub(super) fn advice(
-    members: &[Arc<Function>],
-    of_use: impl Fn(&Function) -> Option<String>,
-) -> Vec<String> {
+pub(super) fn advice(members: &[Arc<Function>]) -> Vec<String> {
     let mut advice = gitops::advice(members.iter().filter_map(|member| member.workload.gitops));
-    advice.extend(members.iter().filter_map(|member| of_use(member)));
 
     let uncalled: Vec<_> = members
         .iter()
@@ -224,80 +227,27 @@ fn state(phase: GroupPhase, members: &[MemberOverview], outlook: &GroupOutlook) 
     }
 }
 
-fn kept_up_by(decision: &GroupDecision, members: &[Arc<Function>]) -> Option<MemberUse> {
-    let decided = decision.kept_up_by.as_ref()?;
-    if let Reason::KeptUp(KeepUpSetting::Hold | KeepUpSetting::AwakePeriod) = decided.reason {
-        // These reasons belong to no single member.
-        return None;
-    }
-
-    // Calls to a group that is up cause no decision, so the counters are more recent.
-    for member in members {
-        if let Some(reason) = present_use(member) {
-            return Some(use_by_callers(member, &reason));
+/// Returns each reason once, although all members have those of a hold or a Job.
+fn list_reasons(reasons: &ReasonList<'_>, detail: ReasonDetail) -> Vec<String> {
+    let mut texts = Vec::new();
+    for entry in reasons.entries() {
+        let text = entry.describe(detail);
+        if !texts.contains(&text) {
+            texts.push(text);
+        }
+        if texts.len() == REASONS_MAX {
+            break;
         }
     }
-    if matches!(
-        decided.reason,
-        Reason::Call | Reason::Busy | Reason::WaitingRequests | Reason::DirectConnections
-    ) {
-        let last_called = members
-            .iter()
-            .filter(|member| !member.is_kept_stopped())
-            .max_by_key(|member| member.live.calls.total().last_call)?;
-        return Some(use_by_callers(last_called, &Reason::Call));
-    }
-
-    let member = members.iter().find(|member| member.id == decided.member)?;
-    Some(MemberUse {
-        member: member.id.name.to_string(),
-        reason: because(&decided.reason, &member.spec),
-        callers: Vec::new(),
-    })
+    texts
 }
 
-fn present_use(member: &Function) -> Option<Reason> {
-    if member.is_kept_stopped() || member.live.planned().calendar.mode.is_off() {
-        return None;
-    }
-
-    let usage = member.usage(Tick::of(clock::now()));
-    if usage.calls.in_flight > 0 {
-        Some(Reason::Busy)
-    } else if usage.waiting() > 0 {
-        Some(Reason::WaitingRequests)
-    } else if usage.direct.is_in_use() {
-        Some(Reason::DirectConnections)
-    } else {
-        None
-    }
-}
-
-fn use_by_callers(member: &Function, reason: &Reason) -> MemberUse {
-    let direct = member.direct_connections();
-    let callers = if *reason == Reason::DirectConnections {
-        direct.callers
-    } else {
-        let last_call = member.live.calls.total().last_call;
-        Vec::from_iter(caller_at(last_call, member, &direct))
-    };
-
-    MemberUse {
-        member: member.id.name.to_string(),
-        reason: because(reason, &member.spec),
-        callers,
-    }
-}
-
-/// Returns whether a member keeps the inactivity timeout of its group from running.
-fn stops_clock(member: &Function) -> bool {
-    present_use(member).is_some()
-        || member.live.planned().keep_up.as_use().is_some()
-        || member.live.planned().ability == SleepAbility::Scheduled
-        || member.workload.rollout == Rollout::Unfinished
-}
-
-fn outlook(members: &[Arc<Function>], explanations: &[Explanation]) -> GroupOutlook {
+fn outlook(
+    members: &[Arc<Function>],
+    explanations: &[Explanation],
+    reasons: &ReasonList<'_>,
+    detail: ReasonDetail,
+) -> GroupOutlook {
     let now_ms = clock::unix_millis();
     let last_stop = members
         .iter()
@@ -305,20 +255,13 @@ fn outlook(members: &[Arc<Function>], explanations: &[Explanation]) -> GroupOutl
         .filter(|(member, _)| member.replicas_requested == 0 && !member.is_kept_stopped())
         .filter_map(|(_, explanation)| explanation.since)
         .max();
-    let timeout_end = if members.iter().any(|member| stops_clock(member)) {
-        None
-    } else {
-        explanations
-            .iter()
-            .filter_map(|explanation| explanation.until)
-            .max()
-    };
 
     let decision = members.first().map(|member| member.live.planned());
     let decision = decision.unwrap_or_default();
-    GroupOutlook {
+    let mut outlook = GroupOutlook {
         asleep_for: last_stop.map(|at| Duration::from_millis(now_ms.saturating_sub(at))),
-        sleeps_in: timeout_end.map(|at| Duration::from_millis(at.saturating_sub(now_ms))),
+        reasons: reasons.summarize(detail).map(|summary| summary.text),
+        cause: reasons.deciding().next().map(ListedReason::clause),
         drain_left: members
             .iter()
             .filter_map(|member| long_drain_left(member))
@@ -339,7 +282,15 @@ fn outlook(members: &[Arc<Function>], explanations: &[Explanation]) -> GroupOutl
         is_sleep_requested: members
             .iter()
             .any(|member| member.live.sleep_requested_at().is_some()),
+    };
+
+    if detail == ReasonDetail::Lasting {
+        outlook.asleep_for = None;
+        outlook.cause = None;
+        outlook.drain_left = None;
+        outlook.calendar.until = None;
     }
+    outlook
 }
 
 fn slow_members(members: &[Arc<Function>], explanations: &[Explanation]) -> Vec<String> {
@@ -408,31 +359,30 @@ fn describe_state(group: &GroupOverview, outlook: &GroupOutlook) -> String {
 }
 
 fn describe_dry_run(group: &GroupOverview, outlook: &GroupOutlook) -> String {
-    let fate = match (&group.kept_up_by, group.phase) {
-        (Some(used), _) => &format!("be kept awake by {}", describe_use(used)),
-        (None, GroupPhase::Starting | GroupPhase::Awake) => "be awake",
-        (None, GroupPhase::Stopping) => "sleep once its running work has ended",
-        (None, GroupPhase::Idle) => "not sleep, since all its members have to stay up",
-        (None, GroupPhase::Asleep) => "be asleep now",
+    let fate = match (group.phase, &outlook.reasons) {
+        (GroupPhase::Asleep, _) => "Dry run: it would be asleep now.",
+        (_, Some(reasons)) => &format!("Dry run. {reasons}"),
+        (GroupPhase::Starting | GroupPhase::Awake, None) => "Dry run: it would be awake.",
+        (GroupPhase::Stopping, None) => "Dry run: it would be stopping now.",
+        (GroupPhase::Idle, None) => "Dry run: it would not sleep, since all its members stay up.",
     };
-    let ability = describe_ability(outlook.ability);
-    format!("Dry run: it would {fate}.{ability}")
+    format!("{fate}{}", describe_ability(outlook.ability))
 }
 
 fn describe_phase(group: &GroupOverview, outlook: &GroupOutlook) -> String {
     match group.phase {
         GroupPhase::Starting | GroupPhase::Asleep if outlook.awaits_turn => AWAITS_TURN.to_owned(),
-        GroupPhase::Starting => describe_starting(group),
-        GroupPhase::Awake => describe_awake(group, outlook),
+        GroupPhase::Starting => describe_starting(group, outlook),
+        GroupPhase::Awake => describe_awake(outlook),
         GroupPhase::Stopping => describe_stopping(group, outlook),
         GroupPhase::Idle => "Not in use, but all its members have to stay up.".to_owned(),
         GroupPhase::Asleep => describe_asleep(outlook),
     }
 }
 
-fn describe_starting(group: &GroupOverview) -> String {
-    let cause = match &group.kept_up_by {
-        Some(used) => format!("Woken by {}.", describe_use(used)),
+fn describe_starting(group: &GroupOverview, outlook: &GroupOutlook) -> String {
+    let cause = match &outlook.cause {
+        Some(cause) => format!("Starting because {cause}."),
         None => "Starting.".to_owned(),
     };
     match join_names(&group.awaited) {
@@ -441,31 +391,22 @@ fn describe_starting(group: &GroupOverview) -> String {
     }
 }
 
-fn describe_awake(group: &GroupOverview, outlook: &GroupOutlook) -> String {
-    let cause = match &group.kept_up_by {
-        Some(used) => format!("Kept awake by {}.", describe_use(used)),
-        None => "Awake.".to_owned(),
-    };
+fn describe_awake(outlook: &GroupOutlook) -> String {
+    let reasons = outlook.reasons.as_deref().unwrap_or("Awake.");
     if outlook.is_sleep_requested {
-        return format!("{cause} Sleeps as soon as it is unused, at an operator's request.");
+        return format!("An operator has asked it to sleep as soon as it is unused. {reasons}");
     }
-    match outlook.sleeps_in {
-        Some(left) if outlook.calendar.mode.is_off() => {
-            format!("{cause} Sleeps in {}.", span(left))
-        }
-        Some(left) => format!("{cause} Sleeps in {} unless called.", span(left)),
-        None => cause,
-    }
+    reasons.to_owned()
 }
 
 fn describe_stopping(group: &GroupOverview, outlook: &GroupOutlook) -> String {
-    match (&group.running_job, join_names(&group.awaited)) {
-        (Some(job), _) => format!("Not in use. Stops when the Job {job} has ended."),
-        (None, Some(names)) => match outlook.drain_left.map(at_most) {
-            Some(limit) => format!("Not in use. Waits for {names} to stop, for {limit}."),
-            None => format!("Not in use. Waits for {names} to stop."),
-        },
-        (None, None) => "Not in use. Its members stop.".to_owned(),
+    let Some(names) = join_names(&group.awaited) else {
+        let delay = outlook.reasons.as_deref().unwrap_or("Its members stop.");
+        return format!("Not in use. {delay}");
+    };
+    match outlook.drain_left.map(at_most) {
+        Some(limit) => format!("Not in use. Waits for {names} to stop, for {limit}."),
+        None => format!("Not in use. Waits for {names} to stop."),
     }
 }
 
@@ -485,14 +426,6 @@ fn describe_asleep(outlook: &GroupOutlook) -> String {
         return format!("{begin}{still_up}");
     }
     format!("{begin} Wakes on the next request.{still_up}")
-}
-
-fn describe_use(used: &MemberUse) -> String {
-    let cause = format!("{}, because {}", used.member, used.reason);
-    match join_names(&used.callers) {
-        Some(callers) => format!("{cause} (from {callers})"),
-        None => cause,
-    }
 }
 
 /// Returns a suffix such as ` Failing: db, web.`, or nothing if no member meets `condition`.
@@ -532,7 +465,10 @@ mod tests {
     use slimfaas_model::resources::{FunctionResources, Resources};
     use slimfaas_model::scaling::workload::{RecordedSleep, WorkloadState};
     use slimfaas_model::spec::FunctionSpec;
-    use slimfaas_registry::decision::{Decision, MemberReason};
+    use slimfaas_platform::clock::Tick;
+    use slimfaas_registry::decision::{
+        Decision, GroupDecision, ReasonEffect, ReasonScope, ReasonTerm, UpReason,
+    };
     use slimfaas_registry::{FunctionReport, Registry};
 
     use super::*;
@@ -573,6 +509,18 @@ mod tests {
 
     /// Explains a group whose pods request 100 millicores each.
     fn explain(phase: GroupPhase, awaited: &[&str], reports: Vec<FunctionReport>) -> GroupOverview {
+        let reason = match phase {
+            GroupPhase::Starting | GroupPhase::Awake => Reason::Rollout,
+            _ => Reason::RunningJob("backup".into()),
+        };
+        let reasons = vec![UpReason {
+            reason,
+            effect: ReasonEffect::Keep,
+            scope: ReasonScope::Group,
+            age: None,
+            term: ReasonTerm::Indefinite,
+        }];
+
         let registry = Registry::new("slimfaas");
         let resources = FunctionResources {
             per_replica: Resources {
@@ -589,15 +537,14 @@ mod tests {
 
         let group = GroupDecision {
             phase,
-            kept_up_by: Some(MemberReason {
-                member: id("web"),
-                reason: Reason::KeptUp(KeepUpSetting::WakeUp),
-            }),
+            kept_up_by: None,
             awaited: awaited.iter().copied().map(id).collect(),
         };
         let members = registry.view().find_group("shop").unwrap();
         members[0].live.publish_decision(Decision {
             group: Some(Arc::new(group)),
+            reasons,
+            at: Tick::of(clock::now()),
             ..Decision::default()
         });
         History::new(&registry, None, usize::MAX)
@@ -611,12 +558,12 @@ mod tests {
             (
                 GroupPhase::Starting,
                 &["db"][..],
-                "Woken by web, because its schedule wakes it. Waits for db.",
+                "Starting because web has a new pod template. Waits for db.",
             ),
             (
                 GroupPhase::Awake,
                 &[],
-                "Kept awake by web, because its schedule wakes it.",
+                "Stays up because web has a new pod template.",
             ),
             (
                 GroupPhase::Stopping,
@@ -648,16 +595,14 @@ mod tests {
 
     #[test]
     fn names_a_running_job_and_paused_members() {
-        let mut web = member("web");
-        web.workload.running_job = Some("backup".into());
         let mut db = member("db");
         Arc::make_mut(&mut db.spec).pause = Some(Pause::Up);
 
-        let group = explain(GroupPhase::Stopping, &["web"], vec![web, db]);
+        let group = explain(GroupPhase::Stopping, &[], vec![member("web"), db]);
 
         assert_eq!(
             group.reason,
-            "Not in use. Stops when the Job backup has ended. Paused: db."
+            "Not in use. Stays up because the Job backup is running. Paused: db."
         );
     }
 
@@ -709,8 +654,8 @@ mod tests {
         let wholly = explain(GroupPhase::Asleep, &[], vec![stopped("web")]);
 
         assert!(partly.reason.ends_with("Still up: Cluster pg."));
-        assert_eq!(partly.displayed_phase(), GroupPhase::Idle);
-        assert_eq!(wholly.displayed_phase(), GroupPhase::Asleep);
+        assert_eq!(partly.state_label(), "Partly asleep");
+        assert_eq!(wholly.state_label(), "Asleep");
     }
 
     #[test]

@@ -1,26 +1,28 @@
 //! Records how long each group sleeps and what keeps it awake, for `slimfaas report`.
 //!
-//! `sample` reads the state of a group, and `ledger` adds it up. Every gateway keeps a ledger, and
-//! merges it with the one that the orchestrator stores, so a change of leader needs no handover.
+//! `sample` reads the state of a group, `ledger` adds it up, and `causes` words the time awake.
+//! Every gateway keeps a ledger, and merges it
+//! with the one that the orchestrator stores, so a change of leader needs no handover.
 
+mod causes;
 pub mod ledger;
 mod sample;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use slimfaas_api::report::{GroupReport, SavingsReport};
+use slimfaas_api::report::{DAYS_MAX, GroupReport, RemovedGroups, SavingsReport};
 use slimfaas_model::codec::Codec;
 use slimfaas_model::scaling::group::{GroupId, RunMode};
 use slimfaas_orchestrator::Orchestrator;
 use slimfaas_platform::metrics::{Instruments, Reader, Series};
 use slimfaas_platform::{clock, drain};
 use slimfaas_registry::metrics::group_labels;
-use slimfaas_registry::view::by_group;
+use slimfaas_registry::view::{Function, by_group};
 use tokio::time::{sleep, timeout};
 
 use self::ledger::{GroupRecord, SavingsLedger, record_key};
@@ -152,6 +154,9 @@ impl History {
 
             let sample = sample::read(&members);
             let record = savings.ledger.entry(&id.namespace, group.key, now);
+            if mode.is_dry() {
+                record.mark_as_dry();
+            }
             let secs = record.observe(sample.as_ref(), now);
             if let (Some(sample), RunMode::Real) = (sample, mode) {
                 let released = sample.released.times(secs);
@@ -180,26 +185,65 @@ impl History {
 
         let now = unix_secs();
         let mut groups = Vec::new();
+        let mut existing = BTreeSet::new();
         for (id, members) in by_group(functions) {
             let mode = members[0].spec.run_mode;
             let key = key_of(&id, mode, orchestrator);
             let record = self.savings.lock().ledger.get(&id.namespace, key).cloned();
             let record = record.unwrap_or_else(|| GroupRecord::new(now));
+            existing.insert(key);
 
-            groups.push(GroupReport {
+            let mut report = GroupReport {
                 name: id.name.to_string(),
                 namespace: id.namespace.to_string(),
                 mode,
                 requests: sample::requests(&members),
+                obstacle: sample::member_that_stays_up(&members),
                 warnings: sample::warnings(&members),
-                ..record.report(days, now, |cause, secs| {
-                    sample::describe(cause, secs, tenant)
-                })
-            });
+                ..record.report(days, now)
+            };
+            report.freed_share = freed_share(&report);
+            let timeout = members[0].live.planned().idle_timeout;
+            causes::add_to(&mut report, &record.causes(days, now), timeout, tenant);
+            groups.push(report);
         }
 
-        let until = now * 1000;
-        SavingsReport { until, groups }
+        let ledger = &self.savings.lock().ledger;
+        let removed = match scope {
+            ReportScope::All => ledger.removed(|_, key| !existing.contains(&key), days, now),
+            ReportScope::Namespace(name) => {
+                let is_removed =
+                    |namespace: &str, key| namespace == &**name && !existing.contains(&key);
+                ledger.removed(is_removed, days, now)
+            }
+            // A namespace of the same name may have been another tenant's.
+            ReportScope::Tenant(_) => RemovedGroups::default(),
+        };
+        SavingsReport {
+            until: now * 1000,
+            groups,
+            removed,
+        }
+    }
+
+    /// Returns the report's advice for the group of `members`, with the cause that it concerns.
+    pub(crate) fn remedy_for(&self, members: &[Arc<Function>]) -> Option<String> {
+        let member = members.first()?;
+        let id = member.group()?;
+        let now = unix_secs();
+
+        let savings = self.savings.lock();
+        let key = savings.present.get(&id)?.key;
+        let record = savings.ledger.get(&id.namespace, key)?;
+        let mut report = record.report(DAYS_MAX, now);
+        let timeout = member.live.planned().idle_timeout;
+        causes::add_to(&mut report, &record.causes(DAYS_MAX, now), timeout, None);
+
+        let remedy = report.kept_awake_by.first()?.remedy.as_ref()?;
+        let cause = report.obstacle?;
+        Some(format!(
+            "It rarely sleeps, mostly because {cause}. {remedy}"
+        ))
     }
 
     pub(super) fn asleep_in_last_day(&self, id: &GroupId) -> Option<Duration> {
@@ -251,6 +295,17 @@ fn key_of(id: &GroupId, mode: RunMode, orchestrator: &dyn Orchestrator) -> u64 {
 
 fn unix_secs() -> u64 {
     clock::unix_millis() / 1000
+}
+
+fn freed_share(group: &GroupReport) -> Option<f64> {
+    let requested = group.released.weight() + group.remaining.weight();
+    if requested > 0.0 {
+        Some(group.released.weight() / requested)
+    } else if group.observed_seconds > 0 {
+        Some(group.asleep_seconds as f64 / group.observed_seconds as f64)
+    } else {
+        None
+    }
 }
 
 #[cfg(test)]

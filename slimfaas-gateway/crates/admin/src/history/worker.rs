@@ -14,7 +14,7 @@ use slimfaas_platform::clock::{self, Tick};
 use slimfaas_platform::drain;
 use slimfaas_registry::agents::AgentPresence;
 use slimfaas_registry::view::Function;
-use slimfaas_scaler::explain::Concern;
+use slimfaas_scaler::explain::{Concern, ReasonDetail};
 use slimfaas_store::Store;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -196,7 +196,7 @@ impl History {
 
         for function in self.attention_candidates() {
             self.diagnose(&function, orchestrator);
-            let explanation = self.explain(&function);
+            let explanation = self.explain(&function, ReasonDetail::Callers);
 
             // Problems with annotations have Events of their own.
             let concern = match explanation.concern {

@@ -11,7 +11,7 @@ use slimfaas_api::stream::{
 use slimfaas_model::access::caller::Access;
 use slimfaas_model::function::StoredPart;
 use slimfaas_model::resources::Resources;
-use slimfaas_model::scaling::group::RunMode;
+use slimfaas_model::scaling::group::{GroupPhase, RunMode};
 use slimfaas_model::status::FunctionState;
 use slimfaas_scaler::explain::span;
 
@@ -67,19 +67,37 @@ pub(super) async fn list_functions(
     output.print(&functions, || sections.join("\n"))
 }
 
-/// Lists the groups with those that sleep last, and adds a total.
+/// Lists the groups with those that sleep last, and adds the totals.
 fn group_table(mut groups: Vec<GroupOverview>) -> String {
-    let is_asleep = |group: &GroupOverview| group.state == FunctionState::Asleep;
     groups.sort_by_key(is_asleep);
+    let titles = ["GROUP", "STATE", "READY", "SLEPT/24H", "FREED", "REASON"];
+    let mut text = table(titles, groups.iter().map(group_row)) + "\n";
 
-    let titles = ["GROUP", "STATE", "READY", "SLEPT/24H", "RELEASED", "REASON"];
-    format!(
-        "{}\nTotal: {} of {} asleep, with {} released. `slimfaas report` has the history.\n",
-        table(titles, groups.iter().map(group_row)),
-        groups.iter().filter(|group| is_asleep(group)).count(),
-        groups.len(),
-        format_requests(groups.iter().map(|group| group.saved_requests).sum()),
-    )
+    for (mode, sleep, free) in [
+        (RunMode::Real, "asleep", "frees"),
+        (RunMode::Dry, "in a dry run would sleep", "would free"),
+    ] {
+        let in_mode: Vec<_> = groups
+            .iter()
+            .filter(|group| group.run_mode == mode)
+            .collect();
+        if !in_mode.is_empty() {
+            text += &format!(
+                "{} of {} {sleep}, which {free} {}.\n",
+                in_mode.iter().filter(|group| is_asleep(group)).count(),
+                in_mode.len(),
+                format_requests(in_mode.iter().map(|group| group.saved_requests).sum()),
+            );
+        }
+    }
+    text + "`slimfaas report` has the history.\n"
+}
+
+fn is_asleep(group: &GroupOverview) -> bool {
+    match group.run_mode {
+        RunMode::Real => group.state == FunctionState::Asleep,
+        RunMode::Dry => group.phase == GroupPhase::Asleep,
+    }
 }
 
 fn group_row(group: &GroupOverview) -> [String; 6] {
@@ -87,13 +105,9 @@ fn group_row(group: &GroupOverview) -> [String; 6] {
         .members
         .iter()
         .filter(|member| member.number_ready > 0);
-    let state = match group.run_mode {
-        RunMode::Real => group.displayed_phase().to_string(),
-        RunMode::Dry => format!("{} (dry run)", group.phase),
-    };
     [
         group_name(&group.name, &group.namespace),
-        state,
+        group.state_label().to_owned(),
         format!("{}/{}", ready.count(), group.members.len()),
         format!("{} h", group.hours_slept),
         format_requests(group.saved_requests),
@@ -110,7 +124,7 @@ pub(super) fn group_name(name: &str, namespace: &str) -> String {
     }
 }
 
-fn format_requests(requests: Resources) -> String {
+pub(super) fn format_requests(requests: Resources) -> String {
     if requests.is_zero() {
         return "nothing".to_owned();
     }
@@ -292,7 +306,7 @@ mod tests {
         ];
 
         let expected = "\
-GROUP   STATE    READY   SLEPT/24H   RELEASED            REASON
+GROUP   STATE    READY   SLEPT/24H   FREED               REASON
 pr-3    Awake    0/0     1.5 h       nothing             Why.
 pr-1    Asleep   0/0     1.5 h       0.25 CPU, 1.0 GiB   Why.
 pr-2    Asleep   0/0     1.5 h       0.5 CPU, 2.0 GiB    Why.

@@ -1,12 +1,11 @@
 //! `slimfaas report`: what sleep has saved, or would save in a dry run.
 //!
-//! The gateways record the figures of each group. This module sorts them and adds the totals, and
-//! `kubernetes` adds what the user's own credentials show.
+//! The gateways record the figures of each group. This module sorts them and adds the totals,
+//! `text` prints them, and `kubernetes` adds what the user's own credentials show.
 
 #[cfg(feature = "kubernetes")]
 mod kubernetes;
-
-use std::time::Duration;
+mod text;
 
 use anyhow::{Result, bail, ensure};
 use clap::Args;
@@ -14,19 +13,11 @@ use serde::Serialize;
 use slimfaas_api::report::{DAYS_MAX, GroupReport, ResourceHours, SavingsReport};
 use slimfaas_config::duration;
 use slimfaas_model::scaling::group::RunMode;
-use slimfaas_scaler::explain::span;
 
-use super::overview::group_name;
 use crate::connection::{GatewayConnection, GatewayLocation, GatewayOptions, encoded};
-use crate::output::{EMPTY_CELL, OutputOptions, cell, table, wrap, wrap_advice};
+use crate::output::OutputOptions;
 
 const DAY_SECS: u64 = 24 * 60 * 60;
-
-/// The memory that costs about as much as one CPU in a cloud, in GiB. It only orders the groups.
-const GIB_PER_CPU: f64 = 8.0;
-
-const NO_GROUPS: &str = "There are no groups yet. A dry run shows what namespaces would save: \
-                         see docs/guides/report.md.\n";
 
 #[derive(Args)]
 pub(crate) struct ReportArguments {
@@ -39,6 +30,18 @@ pub(crate) struct ReportArguments {
     /// The price of one GiB of memory for one hour.
     #[arg(long, value_name = "PRICE", value_parser = parse_price)]
     memory_price: Option<f64>,
+    /// Also show the times and all causes of each group.
+    #[arg(short, long)]
+    verbose: bool,
+}
+
+impl ReportArguments {
+    /// Returns the price of `hours`, if the user has given any price.
+    fn price_of(&self, hours: ResourceHours) -> Option<f64> {
+        self.cpu_price.or(self.memory_price)?;
+        let of_cpus = hours.cpu_hours * self.cpu_price.unwrap_or(0.0);
+        Some(of_cpus + hours.memory_gib_hours * self.memory_price.unwrap_or(0.0))
+    }
 }
 
 fn parse_days(text: &str) -> Result<u64> {
@@ -67,7 +70,9 @@ struct ReportOutput {
 #[derive(Default, Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct ReportTotals {
+    /// Its hours and money include the deleted groups, and its averages do not.
     released: PricedHours,
+    /// Without the groups that nobody has called, which may not be able to sleep.
     would_release: PricedHours,
     remaining: PricedHours,
 }
@@ -106,7 +111,7 @@ pub(super) async fn run(
     };
 
     let report = ReportOutput::new(savings, nodes, arguments);
-    output.print(&report, || report.render())
+    output.print(&report, || text::render(&report, arguments))
 }
 
 async fn fetch(gateway: &GatewayConnection, days: u64) -> Result<SavingsReport> {
@@ -119,36 +124,25 @@ async fn fetch(gateway: &GatewayConnection, days: u64) -> Result<SavingsReport> 
 
 impl PricedHours {
     fn add(&mut self, hours: ResourceHours, observed_secs: u64, prices: &ReportArguments) {
-        self.hours.cpu_hours += hours.cpu_hours;
-        self.hours.memory_gib_hours += hours.memory_gib_hours;
+        self.add_past(hours, prices);
 
         // Each group is averaged by itself, because their records differ in length.
         let observed_hours = observed_secs.max(1) as f64 / 3600.0;
         self.average_cpus += hours.cpu_hours / observed_hours;
         self.average_memory_gib += hours.memory_gib_hours / observed_hours;
-        if prices.cpu_price.is_none() && prices.memory_price.is_none() {
-            return;
+        if let Some(money) = prices.price_of(hours) {
+            let periods = (30 * DAY_SECS) as f64 / observed_secs.max(1) as f64;
+            *self.money_per_30_days.get_or_insert(0.0) += money * periods;
         }
-
-        let money = hours.cpu_hours * prices.cpu_price.unwrap_or(0.0)
-            + hours.memory_gib_hours * prices.memory_price.unwrap_or(0.0);
-        let periods = (30 * DAY_SECS) as f64 / observed_secs.max(1) as f64;
-        *self.money.get_or_insert(0.0) += money;
-        *self.money_per_30_days.get_or_insert(0.0) += money * periods;
     }
 
-    fn row(&self, title: &str) -> [String; 6] {
-        [
-            title.to_owned(),
-            format!(
-                "{:.2} CPU, {:.2} GiB",
-                self.average_cpus, self.average_memory_gib
-            ),
-            format!("{:.2}", self.hours.cpu_hours),
-            format!("{:.2}", self.hours.memory_gib_hours),
-            cell(&self.money.map(|money| format!("{money:.2}"))),
-            cell(&self.money_per_30_days.map(|money| format!("{money:.2}"))),
-        ]
+    /// Adds hours that say nothing about the future.
+    fn add_past(&mut self, hours: ResourceHours, prices: &ReportArguments) {
+        self.hours.cpu_hours += hours.cpu_hours;
+        self.hours.memory_gib_hours += hours.memory_gib_hours;
+        if let Some(money) = prices.price_of(hours) {
+            *self.money.get_or_insert(0.0) += money;
+        }
     }
 }
 
@@ -162,10 +156,12 @@ impl ReportOutput {
         groups.sort_by(|left, right| potential(right).total_cmp(&potential(left)));
 
         let mut totals = ReportTotals::default();
+        totals.released.add_past(savings.removed.released, prices);
         for group in groups {
             let released = match group.mode {
                 RunMode::Real => &mut totals.released,
-                RunMode::Dry => &mut totals.would_release,
+                RunMode::Dry if group.was_called => &mut totals.would_release,
+                RunMode::Dry => continue,
             };
             let observed = group.observed_seconds;
             released.add(group.released, observed, prices);
@@ -178,120 +174,18 @@ impl ReportOutput {
             nodes,
         }
     }
-
-    fn render(&self) -> String {
-        let groups = &self.savings.groups;
-        if groups.is_empty() {
-            return NO_GROUPS.to_owned();
-        }
-
-        let titles = [
-            "GROUP",
-            "MODE",
-            "OBSERVED",
-            "UNOBSERVED",
-            "ASLEEP",
-            "WAKES",
-            "CPU-HOURS",
-            "GIB-HOURS",
-        ];
-        let mut sections = vec![table(titles, groups.iter().map(group_row))];
-        sections.extend(groups.iter().filter_map(findings));
-
-        let titles = [
-            "TOTAL",
-            "ON AVERAGE",
-            "CPU-HOURS",
-            "GIB-HOURS",
-            "MONEY",
-            "PER 30 DAYS",
-        ];
-        let totals = [
-            self.totals.released.row("Released"),
-            self.totals.would_release.row("Dry runs would release"),
-            self.totals.remaining.row("Still requested"),
-        ];
-        sections.push(table(titles, totals.into_iter()));
-        if self.totals.remaining.money.is_none() {
-            sections.push("To see money, pass --cpu-price and --memory-price.\n".to_owned());
-        }
-
-        sections.extend(self.nodes.as_deref().map(describe_nodes));
-        sections.join("\n")
-    }
 }
 
-/// Returns the requests that a group could still release, as GiB-hours of the same cost.
+/// Returns the requests that a group could still release.
 fn potential(group: &GroupReport) -> f64 {
-    group.remaining.cpu_hours * GIB_PER_CPU + group.remaining.memory_gib_hours
-}
-
-fn group_row(group: &GroupReport) -> [String; 8] {
-    let asleep = (group.asleep_seconds * 100).checked_div(group.observed_seconds);
-    [
-        group_name(&group.name, &group.namespace),
-        cell(&group.mode),
-        time_cell(group.observed_seconds),
-        time_cell(group.unobserved_seconds),
-        cell(&asleep.map(|percent| format!("{percent}%"))),
-        group.wakes.to_string(),
-        format!("{:.2}", group.released.cpu_hours),
-        format!("{:.2}", group.released.memory_gib_hours),
-    ]
-}
-
-fn time_cell(seconds: u64) -> String {
-    match seconds {
-        0 => EMPTY_CELL.to_owned(),
-        _ => span(Duration::from_secs(seconds)),
-    }
-}
-
-/// Lists the causes of a group's time awake with their remedies, and its warnings.
-fn findings(group: &GroupReport) -> Option<String> {
-    if group.kept_awake_by.is_empty() && group.warnings.is_empty() {
-        return None;
-    }
-
-    let mut text = String::new();
-    wrap(&group_name(&group.name, &group.namespace), "", &mut text);
-    for awake in &group.kept_awake_by {
-        let time = span(Duration::from_secs(awake.seconds));
-        let line = format!("Awake for {time}: {}", awake.cause);
-        wrap(&line, "  ", &mut text);
-        if let Some(remedy) = &awake.remedy {
-            wrap_advice(remedy, "    ", &mut text);
-        }
-    }
-    for warning in &group.warnings {
-        wrap_advice(&format!("Warning: {warning}"), "  ", &mut text);
-    }
-    Some(text)
-}
-
-fn describe_nodes(nodes: &[NearlyEmptyNode]) -> String {
-    if nodes.is_empty() {
-        return "No node is nearly empty.\n".to_owned();
-    }
-
-    let mut text = "Nearly empty nodes, with dry runs counted as asleep:\n".to_owned();
-    for node in nodes {
-        let percent = node.requested_ratio * 100.0;
-        text += &format!("  {} is {percent:.0}% requested, and ", node.name);
-        if node.pods.is_empty() {
-            text += "no pod keeps it.\n";
-        } else {
-            text += "is kept by:\n";
-            wrap(&node.pods.join(", "), "    ", &mut text);
-        }
-    }
-    text
+    group.remaining.weight()
 }
 
 #[cfg(test)]
 mod tests {
     use serde_json::json;
-    use slimfaas_api::report::AwakeCause;
+    use slimfaas_api::report::{AwakeCause, RemovedGroups};
+    use slimfaas_model::resources::Resources;
 
     use super::*;
 
@@ -305,21 +199,35 @@ mod tests {
             name: name.to_owned(),
             namespace: name.to_owned(),
             mode,
+            was_called: true,
+            requests: Resources {
+                cpu_millis: 1000,
+                memory_bytes: 2 << 30,
+            },
             observed_seconds: u64::from(asleep_hours + awake_hours) * 3600,
             asleep_seconds: u64::from(asleep_hours) * 3600,
             released: requests(asleep_hours),
             remaining: requests(awake_hours),
+            freed_share: Some(f64::from(asleep_hours) / f64::from(asleep_hours + awake_hours)),
             ..GroupReport::default()
         }
     }
 
-    fn report(groups: Vec<GroupReport>, price: Option<f64>) -> ReportOutput {
-        let arguments = ReportArguments {
+    fn arguments(price: Option<f64>) -> ReportArguments {
+        ReportArguments {
             period: DAYS_MAX,
             cpu_price: price,
             memory_price: price.map(|price| price / 2.0),
+            verbose: false,
+        }
+    }
+
+    fn report(groups: Vec<GroupReport>, price: Option<f64>) -> ReportOutput {
+        let savings = SavingsReport {
+            groups,
+            ..SavingsReport::default()
         };
-        ReportOutput::new(SavingsReport { until: 0, groups }, None, &arguments)
+        ReportOutput::new(savings, None, &arguments(price))
     }
 
     #[test]
@@ -347,48 +255,62 @@ mod tests {
         assert!(serde_json::from_value::<SavingsReport>(output).is_ok());
     }
 
-    #[test]
-    fn text_begins_with_the_group_that_could_save_most() {
+    fn fleet() -> ReportOutput {
         let watched = GroupReport {
             unobserved_seconds: 600,
             wakes: 2,
             kept_awake_by: vec![AwakeCause {
-                cause: "web: GET /\x1bhealth".to_owned(),
-                seconds: 7200,
+                cause: "web is used by GET /\x1bhealth".to_owned(),
+                seconds: 72_000,
                 remedy: Some("List the monitor.".to_owned()),
             }],
-            warnings: vec!["db has an emptyDir.".to_owned()],
-            ..group("shop", RunMode::Dry, 1, 3)
+            obstacle: Some("web is used by GET /health".to_owned()),
+            ..group("staging", RunMode::Dry, 4, 20)
         };
-        let mut output = report(vec![group("new", RunMode::Real, 0, 0), watched], None);
-        output.nodes = Some(vec![NearlyEmptyNode {
+        let preview = GroupReport {
+            warnings: vec!["db has an emptyDir.".to_owned()],
+            ..group("pr-42", RunMode::Real, 18, 6)
+        };
+        let controller = GroupReport {
+            was_called: false,
+            ..group("argocd", RunMode::Dry, 24, 0)
+        };
+
+        let savings = SavingsReport {
+            until: 0,
+            groups: vec![controller, preview, watched],
+            removed: RemovedGroups {
+                count: 3,
+                released: group("deleted", RunMode::Real, 10, 0).released,
+            },
+        };
+        let nodes = vec![NearlyEmptyNode {
             name: "a".to_owned(),
             requested_ratio: 0.25,
             pods: vec!["shop/db-0".to_owned()],
-        }]);
+        }];
+        ReportOutput::new(savings, Some(nodes), &arguments(Some(0.5)))
+    }
 
-        let expected = "\
-GROUP   MODE   OBSERVED   UNOBSERVED   ASLEEP   WAKES   CPU-HOURS   GIB-HOURS
-shop    Dry    4 h        10 min       25%      2       1.00        2.00
-new     Real   -          -            -        0       0.00        0.00
+    #[test]
+    fn text_begins_with_the_savings_and_what_is_in_the_way() {
+        insta::assert_snapshot!(text::render(&fleet(), &arguments(Some(0.5))));
+    }
 
-shop
-  Awake for 2 h: web: GET /health
-    List the monitor.
-  Warning: db has an emptyDir.
+    #[test]
+    fn verbose_text_has_the_times_and_all_causes() {
+        let verbose = ReportArguments {
+            verbose: true,
+            ..arguments(None)
+        };
 
-TOTAL                    ON AVERAGE           CPU-HOURS   GIB-HOURS   MONEY   PER 30 DAYS
-Released                 0.00 CPU, 0.00 GiB   0.00        0.00        -       -
-Dry runs would release   0.25 CPU, 0.50 GiB   1.00        2.00        -       -
-Still requested          0.75 CPU, 1.50 GiB   3.00        6.00        -       -
+        let text = text::render(&fleet(), &verbose);
 
-To see money, pass --cpu-price and --memory-price.
-
-Nearly empty nodes, with dry runs counted as asleep:
-  a is 25% requested, and is kept by:
-    shop/db-0
-";
-        assert_eq!(output.render(), expected);
+        assert!(
+            text.contains("Observed for 24 h, and asleep for 4 h. Wakes: 2. Not observed: 10 min."),
+            "{text}"
+        );
+        assert!(text.contains("Awake for 20 h: web is used by GET /health"));
     }
 
     #[test]

@@ -21,7 +21,7 @@ use self::hold::HoldOptions;
 use crate::connection::{GatewayOptions, NotFound};
 use crate::output::{OutputOptions, note, printable};
 use crate::received::Received;
-use crate::why;
+use crate::why::{self, WhyLength};
 
 /// Prefix of a name that can only be a group's.
 const GROUP_PREFIX: &str = "group/";
@@ -31,10 +31,20 @@ const GROUP_PREFIX: &str = "group/";
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Args)]
-pub(crate) struct SubjectName {
+struct SubjectName {
     /// The function, member or group: NAME, or NAME.NAMESPACE. If a function has the name of a
     /// group, the group is group/NAME.
     name: String,
+}
+
+#[derive(Args)]
+pub(crate) struct WhyArguments {
+    /// The function, member or group: NAME, NAME.NAMESPACE, or group/NAME. The default is the only
+    /// group of the namespace.
+    name: Option<String>,
+    /// Also show all reasons, each member, the last start and the history.
+    #[arg(short, long)]
+    verbose: bool,
 }
 
 #[derive(Args)]
@@ -73,16 +83,38 @@ enum ScaleGoal {
 }
 
 pub(super) async fn explain(
-    subject: &SubjectName,
+    arguments: &WhyArguments,
     options: &GatewayOptions,
     output: &OutputOptions,
 ) -> Result<()> {
-    let gateway = CommandChannel::open(options, &subject.name).await?;
-    let status = SubjectStatus::find(&gateway, &subject.name).await?;
+    let named = arguments.name.as_deref();
+    let gateway = CommandChannel::open(options, named.unwrap_or_default()).await?;
+    let name = match named {
+        Some(name) => name.to_owned(),
+        None => only_group(&gateway).await?,
+    };
+    let length = if arguments.verbose {
+        WhyLength::Verbose
+    } else {
+        WhyLength::Short
+    };
+
+    let status = SubjectStatus::find(&gateway, &name).await?;
     output.print(&status, || match &status {
-        SubjectStatus::Function(history) => why::render(&subject.name, history),
-        SubjectStatus::Group(group) => why::render_group(group),
+        SubjectStatus::Function(history) => why::render(&name, history, length),
+        SubjectStatus::Group(group) => why::render_group(group, length),
     })
+}
+
+async fn only_group(gateway: &CommandChannel) -> Result<String> {
+    match &gateway.groups().await?[..] {
+        [group] => Ok(format!("{GROUP_PREFIX}{group}")),
+        [] => bail!("found no group; name a function, as in `slimfaas why NAME`"),
+        groups => bail!(
+            "found {} groups; name one of those that `slimfaas status` lists",
+            groups.len()
+        ),
+    }
 }
 
 pub(super) async fn wake(

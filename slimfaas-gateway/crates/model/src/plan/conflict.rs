@@ -114,7 +114,7 @@ pub enum Conflict {
     RequestsKept(ReleaseConflict),
     /// The owner has not consented to a loss of data.
     #[error(
-        "it stays up, because a stop would lose data: {0}; {remedy}, or {consent} with \
+        "a stop would lose data: {0}; {remedy}, or {consent} with \
          SlimFaas/SafeToStop: \"true\" on the workload, its pod template or its group's \
          Namespace{further}",
         remedy = .0.remedy(),
@@ -124,14 +124,14 @@ pub enum Conflict {
     LosesData(DataLoss, Vec<FurtherRisk>),
     /// The pods of a StatefulSet may need a running peer to find each other.
     #[error(
-        "it stays up, because its pods may be a cluster that does not form again after all of \
+        "its pods may be a cluster that does not form again after all of \
          them were down; if it survives a scale to zero and back, confirm that with \
          SlimFaas/SafeToStop: \"true\" on the workload"
     )]
     MayBeCluster,
     /// Each further stop would risk two writers on one volume.
     #[error(
-        "it stays up, because another client has undone its stop, which can put two pods on its \
+        "another client has undone its stop, which can put two pods on its \
          volume; {}",
         CLAIM_RISK_ADVICE
     )]
@@ -143,18 +143,18 @@ pub enum Conflict {
     )]
     DrainWouldOverlap(u64),
     /// An operator would undo the scaling, or take it for a failure.
-    #[error("it stays up, because the operator of the {0} owns it; see docs/guides/operators.md")]
+    #[error("the operator of the {0} owns it; see docs/guides/operators.md")]
     Operated(String),
     /// A wake needs the API server, which needs the function as a webhook or an APIService.
     #[error(
-        "it stays up, and so does its idle group, because the API server calls it for the {0}, and \
-         a wake needs the API server; if the cluster works and can start it while it is stopped, \
-         confirm that with SlimFaas/SafeToStop: \"true\" on the workload"
+        "the API server calls it for the {0}, and a wake needs the API server, so its idle group \
+         stays up too; if the cluster works and can start it while it is stopped, confirm that \
+         with SlimFaas/SafeToStop: \"true\" on the workload"
     )]
     CalledByApiServer(String),
     /// The unread object could be a Service or a policy that the gateways would have to stand in for.
     #[error(
-        "it stays up, because {0} is too large for the gateway to read, and may be needed for a \
+        "{0} is too large for the gateway to read, and may be needed for a \
          wake; shrink it, for example with envFrom; see docs/operations/sizing.md#size-of-one-object"
     )]
     OversizedObject(String),
@@ -210,7 +210,35 @@ impl Conflict {
 
     /// Describes the conflict as a problem of its annotation.
     pub fn to_problem(&self) -> Problem {
-        Problem::new(self.annotation(), self.to_string())
+        let message = match self.prevented_stop() {
+            Some(PreventedStop::Any) => format!("it stays up, because {self}"),
+            Some(PreventedStop::WhenIdle) | None => self.to_string(),
+        };
+        Problem::new(self.annotation(), message)
+    }
+
+    /// Returns the stops that the conflict prevents, if it prevents any.
+    pub fn prevented_stop(&self) -> Option<PreventedStop> {
+        match self {
+            Self::LosesData(..)
+            | Self::MayBeCluster
+            | Self::StopUndone
+            | Self::CalledByApiServer(_)
+            | Self::Operated(_)
+            | Self::OversizedObject(_) => Some(PreventedStop::Any),
+            Self::NetworkPolicy(_)
+            | Self::NoService
+            | Self::NoEligibleService { .. }
+            | Self::HostPort
+            | Self::WakingNeedsAgents
+            | Self::GroupUnreachable
+            | Self::GroupNeedsServices
+            | Self::Mesh {
+                effect: MeshEffect::StaysUp | MeshEffect::RejectedReports,
+                ..
+            } => Some(PreventedStop::WhenIdle),
+            _ => None,
+        }
     }
 
     /// Returns whether the status shows the conflict with the Service or the pod that it concerns,
@@ -218,6 +246,15 @@ impl Conflict {
     pub fn has_own_status(&self) -> bool {
         matches!(self, Self::NoProxiedService { .. } | Self::NeverFrozen(_))
     }
+}
+
+/// The stops that a [`Conflict`] prevents.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PreventedStop {
+    /// The workload stops only by a schedule or at a person's request.
+    WhenIdle,
+    /// A stop would do harm, so the workload keeps its pods even during `Off`.
+    Any,
 }
 
 /// The proxy of a service mesh.

@@ -75,7 +75,18 @@ pub enum ForcedStop {
 }
 
 /// The state of a group as a whole.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema, strum::Display)]
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    Serialize,
+    Deserialize,
+    JsonSchema,
+    strum::Display,
+    strum::IntoStaticStr,
+)]
 pub enum GroupPhase {
     /// The group is in use, and callers from outside wait for members that start.
     Starting,

@@ -1,12 +1,15 @@
 use proptest::prelude::*;
+use slimfaas_model::function::FunctionId;
 use slimfaas_model::scaling::schedule::WakeMode;
 use slimfaas_model::scaling::workload::RecordedSleep;
 use slimfaas_model::spec::Dependency;
 
 use super::*;
 use crate::demand::DemandReason;
+use crate::depends::BlockerKind;
 
 const TIMEOUT: Duration = Duration::from_secs(300);
+const WAKE_UP: Reason = Reason::KeptUp(KeepUpSetting::WakeUp);
 
 fn secs(secs: u64) -> Duration {
     Duration::from_secs(secs)
@@ -27,12 +30,8 @@ fn quiet(spec: &FunctionSpec) -> ScaleInput<'_> {
         spec,
         replicas_requested: 0,
         replicas_ready: 0,
-        waiting: 0,
-        in_flight: 0,
-        open_attempts: 0,
-        has_direct_connections: false,
-        has_unknown_connections: false,
-        work: None,
+        uses: Uses::default(),
+        delays: Vec::new(),
         work_delay: Duration::ZERO,
         workload: WorkloadState::default(),
         stay_up: None,
@@ -40,16 +39,10 @@ fn quiet(spec: &FunctionSpec) -> ScaleInput<'_> {
         forced_stop: None,
         keeps_group_up: false,
         group: None,
-        lingering_dependent: None,
-        since_rollout: None,
         since_start: None,
-        since_call: None,
         since_seen: secs(1_000_000),
-        since_any_call: None,
-        awake_when_never_called: false,
         schedule: ScheduleAges::default(),
         keep_up: KeepUp::unscheduled(spec),
-        dependents: Dependents::default(),
         blocked_by: None,
         has_unschedulable_pod: false,
         demand: None,
@@ -135,19 +128,36 @@ impl ScaleInput<'_> {
     }
 
     fn called(&self, age: u64) -> Self {
-        self.with(|input| input.since_call = Some(secs(age)))
+        self.used(Reason::Call, age)
+    }
+
+    fn without(&self, reason: &Reason) -> Self {
+        self.with(|input| input.uses = input.uses.only(|other| other != reason))
+    }
+
+    fn used(&self, reason: Reason, age: u64) -> Self {
+        self.without(&reason)
+            .with(|input| input.uses.add_ended(reason, Some(secs(age))))
+    }
+
+    fn in_use(&self, reason: Reason) -> Self {
+        self.with(|input| input.uses.add_ongoing(reason))
     }
 
     fn seen(&self, age: u64) -> Self {
         self.with(|input| input.since_seen = secs(age))
     }
 
-    fn waiting(&self, requests: u32) -> Self {
-        self.with(|input| input.waiting = requests)
+    fn awaited(&self) -> Self {
+        self.in_use(Reason::WaitingRequests)
+    }
+
+    fn unawaited(&self) -> Self {
+        self.without(&Reason::WaitingRequests)
     }
 
     fn busy(&self) -> Self {
-        self.with(|input| input.in_flight = 1)
+        self.in_use(Reason::Busy)
     }
 
     fn demanding(&self, replicas: u32, next: Option<u64>) -> Self {
@@ -199,13 +209,13 @@ fn a_call_wakes_and_keeps_awake_for_the_timeout() {
 
 #[test]
 fn waiting_requests_wake_whatever_the_last_call() {
-    check(&function(0, 1).waiting(1), 1, "waiting_requests", Some(300));
+    check(&function(0, 1).awaited(), 1, "waiting_requests", Some(300));
 
     let zero = FunctionSpec {
         idle_timeout: Duration::ZERO,
         ..spec(0, 1)
     };
-    check(&quiet(&zero).waiting(1), 1, "waiting_requests", Some(1));
+    check(&quiet(&zero).awaited(), 1, "waiting_requests", Some(1));
     check(&quiet(&zero).called(0), 0, "idle", None);
 }
 
@@ -217,7 +227,7 @@ fn nothing_goes_down_while_a_request_is_answered() {
 
 #[test]
 fn at_start_below_the_minimum_is_the_minimum() {
-    check(&function(3, 1).waiting(1), 3, "waiting_requests", Some(300));
+    check(&function(3, 1).awaited(), 3, "waiting_requests", Some(300));
 
     let below = function(3, 2).requested(1);
     check(&below.called(10), 3, "call", Some(290));
@@ -225,7 +235,7 @@ fn at_start_below_the_minimum_is_the_minimum() {
 
 #[test]
 fn at_start_of_zero_is_one_when_needed() {
-    check(&function(0, 0).waiting(1), 1, "waiting_requests", Some(300));
+    check(&function(0, 0).awaited(), 1, "waiting_requests", Some(300));
     check(&function(0, 0), 0, "idle", None);
     assert_eq!(spec(0, 0).replicas_to_be_ready(), 1);
 }
@@ -245,8 +255,7 @@ fn more_than_asked_for_at_start_is_kept_while_needed() {
 
 #[test]
 fn a_schedule_wakes_and_replaces_the_timeout() {
-    let mut woken = function(0, 1);
-    woken.keep_up.since_wake_up = Some(secs(60));
+    let mut woken = function(0, 1).used(WAKE_UP, 60);
     // The more recent of a call and a wake-up counts.
     check(&woken.called(10), 1, "call", Some(290));
 
@@ -265,41 +274,21 @@ fn a_schedule_wakes_and_replaces_the_timeout() {
 
 #[test]
 fn dependents_wake_what_they_depend_on() {
-    let mut input = function(0, 1);
-    input.dependents.waiting = Some(dependent());
-    check(&input, 1, "dependent_waiting default/front", Some(300));
+    let awaited = function(0, 1).in_use(Reason::DependentWaiting(dependent()));
+    check(&awaited, 1, "dependent_waiting default/front", Some(300));
 
-    input.dependents.waiting = None;
-    input.dependents.called = Some((secs(100), dependent()));
-    check(&input, 1, "dependent_called default/front", Some(200));
-
-    input.dependents.called = Some((secs(300), dependent()));
-    check(&input, 0, "idle", None);
+    let called = |age| function(0, 1).used(Reason::DependentCalled(dependent()), age);
+    check(&called(100), 1, "dependent_called default/front", Some(200));
+    check(&called(300), 0, "idle", None);
 }
 
 #[test]
-fn any_call_wakes_those_that_ask_for_it() {
-    let wakes_with_any = FunctionSpec {
-        wakes_with_any: true,
-        ..spec(0, 1)
-    };
-    let mut input = function(0, 1);
-    input.since_any_call = Some(secs(1));
-    check(&input, 0, "idle", None);
-
-    input.spec = &wakes_with_any;
-    check(&input, 1, "any_called", Some(299));
-}
-
-#[test]
-fn never_called_counts_as_called_where_the_operator_says_so() {
-    let mut input = function(0, 1);
-    input.awake_when_never_called = true;
-
-    check(&input.seen(5), 1, "never_called", Some(295));
-    check(&input, 0, "idle", None);
-    // Once it was called that is what counts.
-    check(&input.seen(5).called(400), 0, "idle", None);
+fn an_assumed_call_counts_like_a_call() {
+    for reason in [Reason::AnyCalled, Reason::NeverCalled] {
+        let label = reason.as_str();
+        check(&function(0, 1).used(reason.clone(), 5), 1, label, Some(295));
+        check(&function(0, 1).used(reason, 300), 0, "idle", None);
+    }
 }
 
 #[test]
@@ -324,7 +313,7 @@ fn function_found_running_gets_one_timeout() {
 #[test]
 fn a_dependency_that_is_not_ready_holds_the_start_back() {
     let reason = "blocked_by_dependency mysql";
-    let needed = function(0, 1).waiting(1);
+    let needed = function(0, 1).awaited();
     check(&needed.blocked(BlockerKind::Function), 0, reason, Some(300));
     check(&needed.blocked(BlockerKind::Unknown), 0, reason, Some(5));
 
@@ -333,10 +322,10 @@ fn a_dependency_that_is_not_ready_holds_the_start_back() {
 
     // The dependency neither stops replicas nor keeps them.
     check(&polled.requested(1), 1, "waiting_requests", Some(300));
-    check(&polled.requested(1).waiting(0), 0, "idle", None);
+    check(&polled.requested(1).unawaited(), 0, "idle", None);
 
     // It is polled only while replicas are wanted.
-    check(&polled.waiting(0), 0, "idle", None);
+    check(&polled.unawaited(), 0, "idle", None);
 
     let below_min = function(2, 1).blocked(BlockerKind::Function);
     check(&below_min, 0, reason, None);
@@ -353,7 +342,7 @@ fn demand_adds_and_removes_replicas_while_the_function_is_needed() {
     check(&with_floor.demanding(2, Some(1)), 3, "demand", Some(1));
 
     // Any gateway may start it, for the reason that it has without the rule.
-    let waking = function(0, 1).waiting(50).demanding(5, Some(1));
+    let waking = function(0, 1).awaited().demanding(5, Some(1));
     check(&waking, 5, "waiting_requests", Some(1));
 
     // Demand does not keep an idle function awake.
@@ -372,7 +361,7 @@ fn an_autoscaler_decides_between_one_and_many() {
         };
         let mut input = function(0, 3);
         input.autoscaler = Some(&autoscaler);
-        assert_eq!(decide(&input.waiting(1)).replicas, started);
+        assert_eq!(decide(&input.awaited()).replicas, started);
 
         let busy = decide(&input.requested(2).busy().demanding(9, Some(1)));
         assert_eq!(busy.replicas, 2, "the autoscaler's number stays");
@@ -413,7 +402,7 @@ fn triggers_decide_while_the_function_runs() {
 
     // A call starts it as always. A source may start it too, with its dependencies.
     check(
-        &two.waiting(1).triggered(0),
+        &two.awaited().triggered(0),
         2,
         "waiting_requests",
         Some(300),
@@ -429,7 +418,7 @@ fn triggers_decide_while_the_function_runs() {
 
 #[test]
 fn does_not_scale_up_while_a_pod_is_unschedulable() {
-    let mut input = function(0, 3).waiting(1);
+    let mut input = function(0, 3).awaited();
     input.has_unschedulable_pod = true;
 
     check(&input.requested(1), 1, "unschedulable", Some(300));
@@ -453,7 +442,7 @@ fn check_activity(input: &ScaleInput<'_>, flags: &[&str], age: Option<u64>) {
 fn a_function_asks_for_its_dependencies_until_it_is_up() {
     let asleep = function(0, 1);
     check_activity(&asleep, &[], None);
-    check_activity(&asleep.waiting(1), &["busy", "starting"], None);
+    check_activity(&asleep.awaited(), &["busy", "starting"], None);
     check_activity(&asleep.called(9), &["starting"], Some(9));
     check_activity(&asleep.called(300), &[], Some(300));
     check_activity(&asleep.running(1).called(9).busy(), &["busy"], Some(9));
@@ -463,11 +452,11 @@ fn a_function_asks_for_its_dependencies_until_it_is_up() {
     check_activity(&with_minimum.requested(1), &["starting"], None);
     check_activity(&with_minimum.running(1), &[], None);
 
-    let scheduled = asleep.with(|input| input.keep_up.since_wake_up = Some(secs(7)));
+    let scheduled = asleep.used(WAKE_UP, 7);
     check_activity(&scheduled, &["starting"], Some(7));
 
     // The activity of its dependents does not count as its own.
-    let awaited = asleep.with(|input| input.dependents.waiting = Some(dependent()));
+    let awaited = asleep.in_use(Reason::DependentWaiting(dependent()));
     check_activity(&awaited, &[], None);
 }
 
@@ -509,10 +498,7 @@ impl Case {
     fn input(&self) -> ScaleInput<'_> {
         ScaleInput {
             spec: &self.spec,
-            keep_up: KeepUp {
-                since_wake_up: self.input.keep_up.since_wake_up,
-                ..KeepUp::unscheduled(&self.spec)
-            },
+            keep_up: KeepUp::unscheduled(&self.spec),
             ..self.input.clone()
         }
     }
@@ -522,14 +508,7 @@ impl Case {
         let mut case = self.clone();
         let input = &mut case.input;
         input.since_seen += by;
-        for age in [
-            &mut input.since_call,
-            &mut input.since_any_call,
-            &mut input.keep_up.since_wake_up,
-        ] {
-            *age = age.map(|age| age + by);
-        }
-        if let Some((age, _)) = &mut input.dependents.called {
+        for age in input.uses.ages_mut() {
             *age += by;
         }
         case
@@ -540,17 +519,14 @@ fn age() -> impl Strategy<Value = Option<Duration>> {
     proptest::option::of((0..900_000_u64).prop_map(Duration::from_millis))
 }
 
-fn few() -> impl Strategy<Value = u32> {
-    prop_oneof![3 => Just(0), 1 => 1..5_u32]
+fn rarely() -> impl Strategy<Value = bool> {
+    proptest::bool::weighted(0.25)
 }
 
 fn specs() -> impl Strategy<Value = FunctionSpec> {
-    (0..4_u32, 0..4_u32, 0..600_u64, any::<bool>()).prop_map(|(min, start, timeout, any)| {
-        FunctionSpec {
-            idle_timeout: secs(timeout),
-            wakes_with_any: any,
-            ..spec(min, start)
-        }
+    (0..4_u32, 0..4_u32, 0..600_u64).prop_map(|(min, start, timeout)| FunctionSpec {
+        idle_timeout: secs(timeout),
+        ..spec(min, start)
     })
 }
 
@@ -559,8 +535,8 @@ prop_compose! {
         spec in specs(),
         replicas_requested in 0..6_u32,
         replicas_ready in 0..6_u32,
-        waiting in few(),
-        in_flight in few(),
+        is_awaited in rarely(),
+        is_busy in rarely(),
         since_call in age(),
         seen_millis in 0..900_000_u64,
         since_any_call in age(),
@@ -573,21 +549,28 @@ prop_compose! {
         let mut input = ScaleInput {
             replicas_requested,
             replicas_ready: replicas_ready.min(replicas_requested),
-            waiting,
-            in_flight,
-            since_call,
             since_seen: Duration::from_millis(seen_millis),
-            since_any_call,
-            awake_when_never_called,
             ..quiet(&FUNCTION)
         };
-
-        input.keep_up.since_wake_up = since_wake;
         input.schedule.overrides = timeout(idle_timeout);
 
-        input.dependents.called = dependent_called.map(|age| (age, dependent()));
+        let uses = &mut input.uses;
+        if is_awaited {
+            uses.add_ongoing(Reason::WaitingRequests);
+        }
+        if is_busy {
+            uses.add_ongoing(Reason::Busy);
+        }
         if dependent_waits && since_call.is_none() {
-            input.dependents.waiting = Some(dependent());
+            uses.add_ongoing(Reason::DependentWaiting(dependent()));
+        }
+
+        uses.add_ended(Reason::Call, since_call);
+        uses.add_ended(WAKE_UP, since_wake);
+        uses.add_ended(Reason::AnyCalled, since_any_call);
+        uses.add_ended(Reason::DependentCalled(dependent()), dependent_called);
+        if awake_when_never_called && since_call.is_none() {
+            uses.add_ended(Reason::NeverCalled, Some(input.since_seen));
         }
         Case { spec, input }
     }
@@ -602,12 +585,18 @@ proptest! {
     }
 
     #[test]
-    fn never_down_while_needed(mut case in cases(), waiting in 0..3_u32, in_flight in 1..3_u32) {
-        case.input.waiting = waiting;
-        case.input.in_flight = in_flight;
+    fn never_down_while_needed(mut case in cases()) {
+        case.input = case.input.busy();
         let decision = decide(&case.input());
         prop_assert!(decision.replicas >= case.input.replicas_requested);
         prop_assert!(decision.replicas >= 1);
+    }
+
+    #[test]
+    fn a_running_function_sleeps_exactly_if_it_has_no_reason(mut case in cases()) {
+        case.input.replicas_requested += 1;
+        let input = case.input();
+        prop_assert_eq!(decide(&input).wants_replicas(), !input.reasons().is_empty());
     }
 
     #[test]
@@ -623,15 +612,17 @@ proptest! {
     fn more_activity_never_means_fewer_replicas(
         case in cases(),
         sooner in 0..900_000_u64,
-        waiting in 0..2_u32,
+        is_awaited in any::<bool>(),
     ) {
         let before = decide(&case.input()).replicas;
         let mut more = case;
 
         // No call is older than the function.
         let call = Duration::from_millis(sooner).min(more.input.since_seen);
-        more.input.since_call = Some(more.input.since_call.map_or(call, |age| age.min(call)));
-        more.input.waiting += waiting;
+        more.input.uses.add_ended(Reason::Call, Some(call));
+        if is_awaited {
+            more.input = more.input.awaited();
+        }
 
         prop_assert!(decide(&more.input()).replicas >= before);
     }
@@ -653,9 +644,9 @@ proptest! {
     #[test]
     fn at_the_last_deadline_it_is_idle(case in cases()) {
         let mut settled = case;
-        settled.input.waiting = 0;
-        settled.input.in_flight = 0;
-        settled.input.dependents.waiting = None;
+        settled.input.uses = settled.input.uses.only(|reason| {
+            !reason.is_awaited() && *reason != Reason::Busy
+        });
 
         // Each use that ends may leave another reason to stay; each is a deadline of its own.
         for _use in 0..6 {
@@ -688,7 +679,7 @@ proptest! {
         settled.input.replicas_requested = decide(&settled.input()).replicas;
         let before = decide(&settled.input());
 
-        settled.input.waiting += 1;
+        settled.input = settled.input.awaited();
         let raised = decide(&settled.input()).replicas > before.replicas;
         prop_assert_eq!(before.awaits_call, raised);
     }
@@ -764,25 +755,25 @@ fn a_new_gateway_leaves_frozen_pods_as_they_are() {
     });
     check_freeze(&input.seen(1), 1, Reason::FoundRunning, MayFreeze::Keep);
 
-    input.awake_when_never_called = true;
-    check_freeze(&input.seen(1), 1, Reason::NeverCalled, MayFreeze::Keep);
-    check_freeze(&input.seen(300), 1, Reason::Frozen, MayFreeze::Yes);
+    let uncalled = |age| input.seen(age).used(Reason::NeverCalled, age);
+    check_freeze(&uncalled(1), 1, Reason::NeverCalled, MayFreeze::Keep);
+    check_freeze(&uncalled(300), 1, Reason::Frozen, MayFreeze::Yes);
 }
 
 #[test]
 fn a_schedule_replaces_the_minimums() {
     let mut raised = function(0, 1);
-    raised.keep_up = KeepUp::new(raised.spec, WakeMode::OnDemand, Some(2), None);
+    raised.keep_up = KeepUp::new(raised.spec, WakeMode::OnDemand, Some(2));
     check(&raised, 2, "replicas_min", None);
 
     let mut lowered = function(2, 1);
-    lowered.keep_up = KeepUp::new(lowered.spec, WakeMode::OnDemand, Some(0), None);
+    lowered.keep_up = KeepUp::new(lowered.spec, WakeMode::OnDemand, Some(0));
     check(&lowered, 0, "idle", None);
 
     let mut larger_start = function(1, 1);
     larger_start.schedule.overrides.replicas_at_start = Some(3);
     check(&larger_start, 1, "replicas_min", None);
-    check(&larger_start.waiting(1), 3, "waiting_requests", Some(300));
+    check(&larger_start.awaited(), 3, "waiting_requests", Some(300));
 }
 
 #[test]
@@ -799,8 +790,9 @@ fn demand_keeps_the_replicas_of_another_client_during_the_grace_period() {
 
 #[test]
 fn direct_connections_keep_a_function_and_its_dependencies_up() {
-    let mut input = function(0, 1).requested(1);
-    input.has_direct_connections = true;
+    let input = function(0, 1)
+        .requested(1)
+        .in_use(Reason::DirectConnections);
 
     check(&input, 1, "direct_connections", Some(300));
     assert!(own_activity(&input).busy);
@@ -812,10 +804,10 @@ fn a_reason_not_to_stop_keeps_the_present_replicas() {
         |input| input.stay_up = Some(StayUp::SwitchBlocked),
         |input| input.stay_up = Some(StayUp::Unwakeable),
         |input| input.stay_up = Some(StayUp::Harmful),
-        |input| input.has_unknown_connections = true,
-        |input| input.workload.rollout = Rollout::Failed,
-        |input| input.workload.running_job = Some("backup".into()),
-        |input| input.lingering_dependent = Some(dependent()),
+        |input| input.delays.push(Reason::UnknownConnections),
+        |input| input.delays.push(Reason::FailedRollout),
+        |input| input.delays.push(Reason::RunningJob("backup".into())),
+        |input| input.delays.push(Reason::DependentUp(dependent())),
     ];
 
     for reason in reasons {
@@ -823,8 +815,9 @@ fn a_reason_not_to_stop_keeps_the_present_replicas() {
             let input = function(0, 1).requested(requested).with(reason);
             assert_eq!(decide(&input).replicas, requested, "{input:?}");
 
-            let motive = own_motive(&input).map(|motive| motive.kind);
-            assert_ne!(motive, Some(MotiveKind::Start), "{input:?}");
+            let effects: Vec<_> = input.reasons().iter().map(|up| up.effect).collect();
+            let expected = vec![ReasonEffect::Keep; usize::from(requested > 0)];
+            assert_eq!(effects, expected, "{input:?}");
         }
     }
 }
@@ -844,11 +837,11 @@ fn a_group_that_could_not_be_woken_neither_sleeps_nor_freezes() {
     let mut input = freezable().running(1);
     input.stay_up = Some(StayUp::SwitchBlocked);
 
-    let motive = own_motive(&input).expect("a motive");
-    assert_eq!(motive.kind, MotiveKind::Keep);
+    let reason = input.reason_for_group().expect("a reason");
+    assert_eq!(reason.effect, ReasonEffect::Keep);
 
     input.group = Some(GroupClock {
-        motive: Some(motive),
+        reason: Some(reason),
         unused_for: input.unused_for(),
     });
     assert_eq!(decide(&input).may_freeze, MayFreeze::No);
@@ -872,13 +865,10 @@ fn a_forced_stop_overrules_all_but_a_risk_to_data() {
 
 #[test]
 fn a_rollout_is_a_use() {
-    let mut input = function(0, 1);
-    input.workload.rollout = Rollout::Unfinished;
+    let input = function(0, 1).in_use(Reason::Rollout);
     check(&input, 1, "rollout", Some(300));
 
-    let finished = function(0, 1)
-        .running(1)
-        .with(|input| input.since_rollout = Some(secs(100)));
+    let finished = function(0, 1).running(1).used(Reason::Rollout, 100);
     check(&finished, 1, "rollout", Some(200));
 }
 
@@ -909,8 +899,7 @@ fn a_wake_restores_the_recorded_replicas_unless_others_are_configured() {
     };
 
     for (spec, expected) in [(behind_service(), 3), (configured, 2), (spec(0, 1), 1)] {
-        let mut input = recorded(&spec);
-        input.waiting = 1;
+        let input = recorded(&spec).awaited();
         assert_eq!(decide(&input).replicas, expected);
     }
 }
@@ -948,9 +937,7 @@ fn a_pause_overrides_all_use_but_loses_no_data() {
         pause: Some(Pause::Stopped),
         ..spec(1, 1)
     };
-    let mut input = quiet(&stopped);
-    input.replicas_requested = 2;
-    input.waiting = 1;
+    let mut input = quiet(&stopped).requested(2).awaited();
     assert_eq!(decide(&input).replicas, 0);
     assert_eq!(own_activity(&input), OwnActivity::default());
 
@@ -988,7 +975,7 @@ fn a_starved_pod_gets_one_extra_replica_until_it_is_replaced() {
 #[test]
 fn lost_pods_are_replaced_while_needed_and_never_kept_frozen() {
     let losing = |pods| {
-        freezable().requested(pods).waiting(1).with(|input| {
+        freezable().requested(pods).awaited().with(|input| {
             input.workload.can_surge = true;
             input.workload.lost_pods = pods;
             input.lost_pods_max = pods;
@@ -1010,10 +997,10 @@ fn lost_pods_are_replaced_while_needed_and_never_kept_frozen() {
         (replacing(3), 4, "replacement"),
         (recovered(3), 3, "replacement"),
         // An idle function gives up the extra replica, and then all others.
-        (replacing(1).waiting(0).called(300), 1, "replacement"),
-        (losing(1).waiting(0).called(300), 0, "idle"),
-        (without_surge.waiting(0).called(0), 1, "call"),
-        (without_surge.waiting(0).called(300), 0, "idle"),
+        (replacing(1).unawaited().called(300), 1, "replacement"),
+        (losing(1).unawaited().called(300), 0, "idle"),
+        (without_surge.unawaited().called(0), 1, "call"),
+        (without_surge.unawaited().called(300), 0, "idle"),
     ] {
         let decision = decide(&input);
 

@@ -3,11 +3,10 @@
 
 use slimfaas_model::scaling::schedule::CalendarState;
 
-use super::{
-    ExplainInput, Explanation, FunctionState, QueueSummary, describe_calendar, exactly, explain,
-};
+use super::{ExplainInput, Explanation, FunctionState, QueueSummary, describe_calendar, explain};
 
-/// Like [`explain`], for a text that is stored and read later.
+/// Like [`explain`], for a text that is stored and read later. The reasons in `input` must have
+/// [`ReasonDetail::Lasting`](super::ReasonDetail).
 pub fn summarize(input: &ExplainInput<'_>) -> Explanation {
     let input = ExplainInput {
         unchanged_for: None,
@@ -46,15 +45,7 @@ impl ExplainInput<'_> {
             (FunctionState::Asleep, Some(calendar)) if decision.is_off() => calendar,
             (FunctionState::Asleep, _) => text,
             (_, Some(calendar)) if self.is_kept_awake() => calendar,
-            _ if decision.keep_up.replicas > 0 => self.up_at_minimum(decision),
-            _ => self
-                .describe_up_without_timeout(decision)
-                .unwrap_or_else(|| {
-                    format!(
-                        "Sleeps after {} without use.",
-                        exactly(decision.idle_timeout)
-                    )
-                }),
+            _ => self.awake_by_use(),
         }
     }
 }

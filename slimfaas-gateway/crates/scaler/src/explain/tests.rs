@@ -1,12 +1,10 @@
-use std::sync::{Arc, LazyLock};
+use std::sync::LazyLock;
 
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::keep_up::KeepUp;
 use slimfaas_model::queue::wait::WaitReason;
-use slimfaas_model::scaling::group::GroupPhase;
 use slimfaas_model::spec::Dependency;
 use slimfaas_model::status::FunctionState::{Asleep, Attention, Awake, Starting};
-use slimfaas_registry::decision::{Blocker, GroupDecision, MemberReason};
+use slimfaas_registry::decision::Blocker;
 
 use super::*;
 
@@ -49,11 +47,10 @@ fn function(requested: u32, ready: u32, decision: &Decision) -> ExplainInput<'_>
         is_draining: false,
         failure: None,
         start_step: None,
-        last_call: None,
+        reasons: None,
+        has_obstacle: false,
+        was_called: false,
         frozen: None,
-        in_flight: 0,
-        gateway_use: None,
-        direct: DirectConnections::default(),
         stop_blocker: None,
         waiting: 0,
         queue: QueueSummary::default(),
@@ -68,10 +65,10 @@ fn check(input: &ExplainInput<'_>, state: FunctionState, text: &str) {
     assert_eq!(explanation.state, state, "{input:?}");
 }
 
-fn called(secs_ago: u64, by: Option<&'static str>) -> Option<LastCall<'static>> {
-    Some(LastCall {
-        age: secs(secs_ago),
-        by,
+fn reasons(text: &str) -> Option<ReasonSummary> {
+    Some(ReasonSummary {
+        text: text.to_owned(),
+        ..ReasonSummary::default()
     })
 }
 
@@ -82,7 +79,7 @@ fn says_why_it_sleeps() {
     let text = "Asleep for 14 min. Wakes on the next request.";
     check(&input, Asleep, text);
 
-    input.last_call = called(1200, None);
+    input.was_called = true;
     let text = "Asleep for 14 min, after 5 min without a request. Wakes on the next request.";
     check(&input, Asleep, text);
 
@@ -108,147 +105,30 @@ fn says_why_it_sleeps() {
 }
 
 #[test]
-fn says_what_uses_it() {
-    let call = decision(1, Reason::Call, Some(300));
-
-    let mut busy = function(1, 1, &call);
-    busy.in_flight = 5;
-    busy.waiting = 2;
-    let text = "Busy: 5 requests in flight, 2 more wait for a slot.";
-    check(&busy, Awake, text);
-
-    busy.in_flight = 1;
-    busy.waiting = 1;
-    let text = "Busy: 1 request in flight, 1 more waits for a slot.";
-    check(&busy, Awake, text);
-
-    busy.waiting = 0;
-    busy.gateway_use = Some(UseExample::new(UseState::Open, NOW, "", "bank/web"));
-    check(&busy, Awake, "In use: 1 relayed connection open.");
-
-    let mut connected = function(1, 1, &call);
-    connected.direct.open = 2;
-    connected.direct.callers = vec!["shop/web".into(), "shop/cron".into()];
-    let text = "In use: 2 direct connections open, from shop/web, shop/cron.";
-    check(&connected, Awake, text);
-
-    connected.direct.callers = vec!["edge/istio-ingressgateway".into()];
-    assert!(explain(&connected).text.ends_with("sets idleTimeout."));
-
-    // The decision was made at the first of many calls.
-    let mut probed = function(1, 1, &call);
-    probed.decision = Some((&call, secs(250)));
-    probed.last_call = called(180, Some("monitoring/prober"));
-    let text = "Last request 3 min ago, by monitoring/prober. Sleeps in 2 min unless called.";
-    check(&probed, Awake, text);
-}
-
-#[test]
-fn says_why_it_is_up() {
-    let front = FunctionId::new("shop", "front");
-    let cases = [
-        (
-            Reason::KeptUp(KeepUpSetting::WakeUp),
-            "Up because its schedule woke it.",
-        ),
-        (
-            Reason::DependentCalled(front.clone()),
-            "Up because shop/front depends on it and was called.",
-        ),
-        (
-            Reason::AnyCalled,
-            "Up because some function was called, and it wakes with any.",
-        ),
-        (
-            Reason::NeverCalled,
-            "Up because it has not been called yet.",
-        ),
-        (
-            Reason::FoundRunning,
-            "Was up when this gateway discovered it; no request since then.",
-        ),
-    ];
-    for (reason, cause) in cases {
-        let needed = decision(1, reason, Some(60));
-        let text = format!("{cause} Sleeps in 1 min unless called.");
-        check(&function(1, 1, &needed), Awake, &text);
-    }
-
-    let awaited = decision(1, Reason::DependentWaiting(front), Some(60));
-    let text = "Up because shop/front depends on it and is in use.";
-    check(&function(1, 1, &awaited), Awake, text);
-}
-
-#[test]
-fn promises_no_sleep_while_an_obstacle_keeps_the_group_up() {
-    let web = FunctionId::new("shop", "web");
-    let mut member = decision(1, Reason::MemberUp(web.clone()), Some(5));
-    assert_eq!(function(1, 1, &member).sleeps_in(), Some(secs(5)));
-
-    member.group = Some(Arc::new(GroupDecision {
-        phase: GroupPhase::Awake,
-        kept_up_by: Some(MemberReason {
-            member: web,
-            reason: Reason::ServiceObstacle,
-        }),
-        awaited: Vec::new(),
-    }));
-    assert_eq!(function(1, 1, &member).sleeps_in(), None);
-    let text = "Up because web keeps its group awake.";
-    check(&function(1, 1, &member), Awake, text);
-}
-
-#[test]
-fn says_why_it_does_not_sleep() {
-    let minimum = FunctionSpec {
-        replicas_min: 1,
-        ..FunctionSpec::default()
-    };
-
-    let mut kept = decision(1, Reason::KeptUp(KeepUpSetting::Minimum), None);
-    kept.keep_up = KeepUp::unscheduled(&minimum);
-    let mut at_minimum = function(1, 1, &kept);
-    at_minimum.spec = &minimum;
-    check(&at_minimum, Awake, "Always up: SlimFaas/ReplicasMin is 1.");
-
-    let mut call = decision(2, Reason::Call, Some(120));
-    call.keep_up = KeepUp::unscheduled(&minimum);
-    let mut above_minimum = function(2, 2, &call);
-    above_minimum.spec = &minimum;
-    above_minimum.last_call = called(180, None);
-    let text = "Last request 3 min ago. Goes back to 1 replica in 2 min unless called.";
-    check(&above_minimum, Awake, text);
-
+fn says_why_it_is_up_without_a_reason_of_its_own() {
     let idle = decision(0, Reason::Idle, None);
     let text = "Not needed any more; stops as soon as all gateways agree.";
     check(&function(1, 1, &idle), Awake, text);
 
-    let mut unscaled = function(1, 1, &kept);
+    let web = FunctionId::new("shop", "web");
+    let member = decision(1, Reason::MemberUp(web), Some(5));
+    let text = "Up because web keeps its group awake.";
+    check(&function(1, 1, &member), Awake, text);
+
+    let mut unscaled = function(1, 1, &idle);
     unscaled.decision = None;
     check(&unscaled, Awake, "Up. This gateway does not scale it.");
 }
 
 #[test]
-fn time_to_sleep_excludes_the_deadline_of_a_finished_start() {
-    let cases = [
-        (
-            Reason::WaitingRequests,
-            "Was called. Sleeps in 5 min unless called.",
-        ),
-        (
-            Reason::KeptUp(KeepUpSetting::WakeUp),
-            "Up because its schedule woke it. Sleeps in 5 min unless called.",
-        ),
-        (
-            Reason::RecentStart,
-            "Up: it was woken or scaled up recently. Sleeps in 5 min unless called.",
-        ),
-    ];
+fn an_obstacle_needs_attention_and_is_named_once() {
+    let obstacle = decision(1, Reason::ServiceObstacle, None);
+    let text = "It cannot sleep when idle: a policy blocks the gateways.";
+    let mut input = function(1, 1, &obstacle);
+    input.reasons = reasons(text);
+    input.has_obstacle = true;
 
-    for (reason, text) in cases {
-        let during_start = decision(1, reason, Some(600 + 300));
-        check(&function(1, 1, &during_start), Awake, text);
-    }
+    check(&input, Attention, text);
 }
 
 #[test]
@@ -379,7 +259,10 @@ fn times_are_those_of_the_state() {
     let mut input = function(1, 1, &decision);
     input.decision = Some((&decision, secs(100)));
     input.unchanged_for = Some(secs(40));
-    input.last_call = called(60, None);
+    input.reasons = Some(ReasonSummary {
+        sleeps_in: Some(secs(240)),
+        ..ReasonSummary::default()
+    });
 
     let awake = explain(&input);
     assert_eq!(awake.since, Some(NOW - 40_000));
@@ -464,7 +347,7 @@ fn says_that_it_is_frozen_or_why_not() {
 
     let call = decision(1, Reason::Call, Some(300));
     let mut unfit = function(1, 1, &call);
-    unfit.last_call = called(0, None);
+    unfit.reasons = reasons("Last request a few seconds ago. Sleeps in 5 min unless called.");
     unfit.frozen = Some(FrozenPods {
         obstacle: Some("it uses devices".to_owned()),
         ..FrozenPods::default()
@@ -480,9 +363,9 @@ fn an_idle_function_that_waits_for_its_agent_needs_attention() {
     let obstacle = decision(1, Reason::ServiceObstacle, None);
     let mut idle = function(1, 1, &obstacle);
     idle.stop_blocker = Some(&silent);
+    idle.reasons = reasons("It cannot sleep when idle.");
 
-    let text = "Check the node agents. Not in use, but stays up, since callers of its Services \
-                could be refused: the agent of its node node-2 does not report.";
+    let text = "Check the node agents. It cannot sleep when idle.";
     check(&idle, Attention, text);
 
     let call = decision(1, Reason::Call, Some(300));
@@ -495,7 +378,7 @@ fn an_idle_function_that_waits_for_its_agent_needs_attention() {
 fn says_that_a_scale_down_waits() {
     let fewer = decision(1, Reason::Busy, None);
     let mut input = function(3, 3, &fewer);
-    input.in_flight = 1;
+    input.reasons = reasons("Busy: 1 request in flight.");
     input.is_draining = true;
 
     let text = "Busy: 1 request in flight. A scale-down waits for calls to end.";
@@ -504,21 +387,11 @@ fn says_that_a_scale_down_waits() {
 
 #[test]
 fn a_summary_changes_with_neither_time_nor_traffic() {
-    for (reason, age, calls) in [
-        (Reason::Call, 200, 0),
-        (Reason::Busy, 0, 7),
-        (Reason::DirectConnections, 30, 1),
-    ] {
-        let decision = decision(1, reason, Some(300));
-        let mut input = function(1, 1, &decision);
-        input.last_call = called(age, Some("other/client"));
-        input.in_flight = calls;
-        input.queue.dead = calls.into();
-        input.direct.open = calls;
-        input.direct.callers = vec!["other/client".to_owned()];
-
-        assert_eq!(summarize(&input).text, "Sleeps after 5 min without use.");
-    }
+    let busy = decision(1, Reason::Busy, Some(300));
+    let mut input = function(1, 1, &busy);
+    input.reasons = reasons("Sleeps after 5 min without use.");
+    input.queue.dead = 7;
+    assert_eq!(summarize(&input).text, "Sleeps after 5 min without use.");
 
     let idle = decision(0, Reason::Idle, None);
     let asleep = summarize(&function(0, 0, &idle));

@@ -21,6 +21,7 @@ use slimfaas_proxy::Tenancy;
 use slimfaas_registry::Registry;
 use slimfaas_registry::view::{Function, View};
 use slimfaas_scaler::dependency_problems;
+use slimfaas_scaler::explain::ReasonDetail;
 use slimfaas_store::Store;
 use slimfaas_store::state::queue::function::FunctionQueue;
 use slimfaas_store::status::MemberStatus;
@@ -209,7 +210,7 @@ impl StatusCollector {
             function: Arc::clone(function),
             now_ms: clock::unix_millis(),
             protection: traffic.protection,
-            explanation: history.explain(function),
+            explanation: history.explain(function, ReasonDetail::Callers),
             unmet_dependencies: unmet.map(|(_, problem)| problem.clone()).collect(),
             in_flight: calls.in_flight,
             waiting: calls.waiting,

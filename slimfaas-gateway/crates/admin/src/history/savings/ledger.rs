@@ -6,7 +6,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use slimfaas_api::report::{AwakeCause, DAYS_MAX, GroupReport, ResourceHours};
+use slimfaas_api::report::{DAYS_MAX, GroupReport, RemovedGroups, ResourceHours};
 use slimfaas_model::codec::{self, Codec, Reader, Writer, record, tagged};
 use slimfaas_model::hash::stable_hash;
 use slimfaas_model::resources::Resources;
@@ -22,7 +22,7 @@ const BYTES_MAX: usize = 740 << 10;
 /// Maximum time between two samples that still counts as observed.
 const GAP_SECS_MAX: u64 = 10;
 
-/// Maximum number of causes of one group, since clients choose their paths.
+/// Maximum number of causes of one group, since it may have any number of callers.
 const CAUSES_MAX: usize = 6;
 
 /// Identifies a record within its namespace. A recreated namespace may be another tenant's, and
@@ -38,6 +38,8 @@ pub struct GroupSample {
     pub phase: GroupPhase,
     /// The reason why the group is not asleep.
     pub cause: Option<RecordedCause>,
+    /// A client has used a member since this gateway started.
+    pub was_called: bool,
     /// Requests of all members while they are awake.
     pub requests: Resources,
     /// The part of them that is released.
@@ -45,25 +47,36 @@ pub struct GroupSample {
 }
 
 tagged! {
-    /// A reason why a group is awake.
-    #[derive(Clone, Debug, PartialEq, Eq)]
-    pub enum RecordedCause {
+    /// The kinds of causes that the report words or remedies differently.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub enum CauseKind {
         /// A client uses a member.
-        Client {
-            /// Name of the member.
-            member: String,
-            /// Method and path; empty for a plain connection.
-            request: String,
-            /// The caller, which may be of another namespace; empty if it is unknown.
-            caller: String,
-        } = 0,
-        /// A setting or the state of a member.
-        Member {
-            /// The member and its reason.
-            text: String,
-            /// The change that would end it.
-            remedy: Option<String>,
-        } = 1,
+        Client = 0,
+        /// The group cannot sleep when idle.
+        Obstacle = 1,
+        /// Any other reason.
+        Other = 2,
+    }
+}
+
+record! {
+    /// A reason why a group is awake.
+    #[derive(Clone, Debug)]
+    pub struct RecordedCause {
+        /// Its kind.
+        pub kind: CauseKind,
+        /// The member that a client uses, or else the reason as a clause.
+        pub subject: String,
+        /// The client, which may be of another namespace; empty if there is none or it is unknown.
+        pub caller: String,
+        /// The latest request or the details of the obstacle, which do not tell causes apart.
+        pub example: String,
+    }
+}
+
+impl RecordedCause {
+    fn is_same(&self, other: &Self) -> bool {
+        self.kind == other.kind && self.subject == other.subject && self.caller == other.caller
     }
 }
 
@@ -142,6 +155,8 @@ record! {
         observed_secs: u64,
         /// The group has slept since it was last in use.
         has_slept: bool,
+        was_called: bool,
+        is_dry: bool,
         causes: Vec<CauseSlot>,
         days: Vec<RecordedDay>,
     }
@@ -157,6 +172,11 @@ impl GroupRecord {
         }
     }
 
+    /// Marks the figures as estimates, which count in no total once the group is gone.
+    pub fn mark_as_dry(&mut self) {
+        self.is_dry = true;
+    }
+
     /// Attributes the time since the last call to `sample`, which is `None` if the group's state is
     /// unknown. Returns the seconds that count as observed.
     pub fn observe(&mut self, sample: Option<&GroupSample>, now: u64) -> u64 {
@@ -170,6 +190,7 @@ impl GroupRecord {
         let is_asleep = sample.phase == GroupPhase::Asleep;
         let has_woken = sample.phase.is_up() && std::mem::take(&mut self.has_slept);
         self.has_slept |= is_asleep;
+        self.was_called |= sample.was_called;
         self.observed_secs += secs;
         let slot = sample.cause.as_ref().map(|cause| self.charge(cause, secs));
 
@@ -197,7 +218,11 @@ impl GroupRecord {
     /// Returns the slot of a cause, by the Space-Saving algorithm (Metwally et al., 2005): a new
     /// cause takes over the lightest slot with its weight, so rare causes evict each other.
     fn charge(&mut self, cause: &RecordedCause, secs: u64) -> usize {
-        let index = match self.causes.iter().position(|slot| slot.cause == *cause) {
+        let index = match self
+            .causes
+            .iter()
+            .position(|slot| slot.cause.is_same(cause))
+        {
             Some(index) => index,
             None if self.causes.len() < CAUSES_MAX => {
                 let cause = cause.clone();
@@ -207,14 +232,16 @@ impl GroupRecord {
             None => {
                 let lightest = (0..CAUSES_MAX).min_by_key(|index| self.causes[*index].weight);
                 let index = lightest.expect("there are slots");
-                self.causes[index].cause.clone_from(cause);
                 for day in &mut self.days {
                     *grow_to(&mut day.cause_secs, index) = 0;
                 }
                 index
             }
         };
-        self.causes[index].weight += secs;
+
+        let slot = &mut self.causes[index];
+        slot.cause.clone_from(cause);
+        slot.weight += secs;
         index
     }
 
@@ -259,24 +286,39 @@ impl GroupRecord {
         self.hours(24, now).map(|hour| u64::from(hour.asleep)).sum()
     }
 
-    /// Adds up the last `days`. The fields that describe the group's present state stay empty.
-    pub(super) fn report(
-        &self,
-        days: u64,
-        now: u64,
-        describe: impl Fn(&RecordedCause, u64) -> AwakeCause,
-    ) -> GroupReport {
+    fn last_days(&self, days: u64, now: u64) -> impl Iterator<Item = &RecordedDay> {
+        let first_day = first_day(days, now);
+        self.days.iter().filter(move |day| day.number >= first_day)
+    }
+
+    /// Returns the causes in the last `days` with their seconds, the longest first.
+    pub(super) fn causes(&self, days: u64, now: u64) -> Vec<(&RecordedCause, u64)> {
+        let mut causes = Vec::new();
+        for (index, slot) in self.causes.iter().enumerate() {
+            let days = self.last_days(days, now);
+            let secs: u64 = days.filter_map(|day| day.cause_secs.get(index)).sum();
+            if secs > 0 {
+                causes.push((&slot.cause, secs));
+            }
+        }
+
+        causes.sort_by_key(|(_, secs)| Reverse(*secs));
+        causes
+    }
+
+    /// Adds up the last `days`. The causes and the group's present state stay empty.
+    pub(super) fn report(&self, days: u64, now: u64) -> GroupReport {
         let first_day = first_day(days, now);
         let since = self.since.max(first_day * DAY_SECS);
         let hours = self.hours(24 * TIMELINE_DAYS, now);
         let mut report = GroupReport {
             since: since * 1000,
+            was_called: self.was_called,
             timeline: hours.map(HourMinutes::symbol).collect(),
             ..GroupReport::default()
         };
 
-        let days = self.days.iter().filter(|day| day.number >= first_day);
-        for day in days.clone() {
+        for day in self.last_days(days, now) {
             report.observed_seconds += day.observed_secs;
             report.asleep_seconds += day.asleep_secs;
             report.wakes += day.wakes;
@@ -286,19 +328,6 @@ impl GroupRecord {
         report.unobserved_seconds = self
             .sampled_at
             .saturating_sub(since + report.observed_seconds);
-
-        for (index, slot) in self.causes.iter().enumerate() {
-            let secs: u64 = days
-                .clone()
-                .filter_map(|day| day.cause_secs.get(index))
-                .sum();
-            if secs > 0 {
-                report.kept_awake_by.push(describe(&slot.cause, secs));
-            }
-        }
-        report
-            .kept_awake_by
-            .sort_by_key(|cause| Reverse(cause.seconds));
         report
     }
 }
@@ -345,12 +374,49 @@ impl SavingsLedger {
         }
     }
 
-    /// Drops the records of groups that have been gone for a day, which allows for a reinstall.
-    /// Call it after all groups were sampled. Those of an unlisted namespace may still exist.
+    /// Adds up the real savings in the last `days` of the records that `is_removed` selects by
+    /// their namespace and key.
+    pub(super) fn removed(
+        &self,
+        is_removed: impl Fn(&str, u64) -> bool,
+        days: u64,
+        now: u64,
+    ) -> RemovedGroups {
+        let mut removed = RemovedGroups::default();
+        for (namespace, records) in &self.namespaces {
+            for (key, record) in records {
+                if record.is_dry || !is_removed(namespace, *key) {
+                    continue;
+                }
+
+                let mut days = record.last_days(days, now).peekable();
+                removed.count += u64::from(days.peek().is_some());
+                for day in days {
+                    day.released.add_to(&mut removed.released);
+                }
+            }
+        }
+        removed
+    }
+
+    /// Reduces the records of groups that have been gone for a day, which allows for a reinstall,
+    /// to their real savings. Call it after all groups were sampled. Those of an unlisted namespace
+    /// may still exist.
     pub(super) fn forget_removed(&mut self, is_listed: impl Fn(&str) -> bool, now: u64) {
         self.namespaces.retain(|namespace, records| {
-            let days = if is_listed(namespace) { 1 } else { DAYS_MAX };
-            records.retain(|_, record| now.saturating_sub(record.sampled_at) < days * DAY_SECS);
+            records.retain(|_, record| {
+                let gone_days = now.saturating_sub(record.sampled_at) / DAY_SECS;
+                if gone_days == 0 || !is_listed(namespace) {
+                    return gone_days < DAYS_MAX;
+                }
+
+                record.causes = Vec::new();
+                for day in &mut record.days {
+                    day.cause_secs = Vec::new();
+                    day.hours = Vec::new();
+                }
+                !record.is_dry && gone_days < DAYS_MAX
+            });
             !records.is_empty()
         });
     }

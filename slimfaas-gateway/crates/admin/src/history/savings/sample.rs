@@ -1,20 +1,21 @@
-//! Reads a group's state from the scaler's decisions, and words its causes and warnings.
+//! Reads a group's state from the scaler's decisions, and words its warnings.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use slimfaas_api::report::AwakeCause;
-use slimfaas_model::example::{UseExample, UseState};
-use slimfaas_model::plan::{CLAIM_RISK_ADVICE, ClaimRisk};
+use slimfaas_model::plan::{CLAIM_RISK_ADVICE, ClaimRisk, Conflict, PreventedStop};
 use slimfaas_model::resources::Resources;
 use slimfaas_model::scaling::group::GroupPhase;
 use slimfaas_platform::clock::{self, Tick};
-use slimfaas_registry::decision::{GroupDecision, Reason};
+use slimfaas_registry::decision::Reason;
 use slimfaas_registry::view::Function;
-use slimfaas_scaler::explain::because;
+use slimfaas_scaler::explain::{ListedReason, ReasonList, present_example};
 
-use super::ledger::{GroupSample, RecordedCause};
-use crate::history::{group, use_advice};
+use super::ledger::{CauseKind, GroupSample, RecordedCause};
+use crate::history::group;
+
+/// Maximum length of the details of a cause, in bytes. They may quote the API server.
+const DETAILS_MAX: usize = 300;
 
 /// Silence of an agent from which a dry run is unobserved. It outlasts the restart of an agent.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
@@ -29,14 +30,28 @@ pub(super) fn read(members: &[Arc<Function>]) -> Option<GroupSample> {
         .iter()
         .find_map(|member| member.live.planned().group.clone())?;
 
-    let cause = match deciding_member(&decision, members) {
-        Some((_, Reason::UnknownConnections)) => return None,
-        Some((member, reason)) => Some(cause(member, reason, members)),
-        None => None,
+    let reasons = ReasonList::of_group(members);
+    let strongest = reasons.entries().first();
+    if strongest.is_some_and(|entry| entry.up.reason == Reason::UnknownConnections) {
+        return None;
+    }
+
+    let cause = match (decision.phase, strongest) {
+        (GroupPhase::Asleep, _) => None,
+        (GroupPhase::Stopping, _) if !decision.awaited.is_empty() => Some(cause_of_stop(members)),
+        // While an obstacle lasts, the group is awake with or without its callers.
+        (_, Some(strongest)) => {
+            let obstacle = reasons.deciding().find(|entry| entry.obstacle().is_some());
+            Some(cause_of(obstacle.unwrap_or(strongest)))
+        }
+        (_, None) => Some(cause_of_stop(members)),
     };
     Some(GroupSample {
         phase: decision.phase,
         cause,
+        was_called: members
+            .iter()
+            .any(|member| member.live.calls.total().last_call != Tick::NEVER),
         requests: requests(members),
         released: members
             .iter()
@@ -64,116 +79,69 @@ pub(super) fn requests(members: &[Arc<Function>]) -> Resources {
     total
 }
 
-/// Returns the member that keeps a group from being asleep, with its reason.
-fn deciding_member<'a>(
-    group: &GroupDecision,
-    members: &'a [Arc<Function>],
-) -> Option<(&'a Arc<Function>, Reason)> {
-    if let Some(decided) = &group.kept_up_by {
-        let member = members.iter().find(|member| member.id == decided.member)?;
-        return Some((member, decided.reason.clone()));
-    }
-    if group.phase == GroupPhase::Asleep {
-        return None;
-    }
-
-    members.iter().find_map(|member| {
-        let decision = member.live.planned();
-        let has_own_reason = !matches!(decision.reason, Reason::StopsAfter(_));
-        (decision.wants_replicas() && has_own_reason).then(|| (member, decision.reason.clone()))
-    })
-}
-
-fn cause(member: &Function, mut reason: Reason, members: &[Arc<Function>]) -> RecordedCause {
-    // Calls to a group that is up cause no decision, so the examples are more recent.
-    let may_be_client = matches!(
-        reason,
-        Reason::Call
-            | Reason::Busy
-            | Reason::WaitingRequests
-            | Reason::DirectConnections
-            | Reason::RecentStart
-            | Reason::FoundRunning
-    );
-    if may_be_client && let Some(client) = present_client(members) {
-        return client;
+fn cause_of(entry: &ListedReason<'_>) -> RecordedCause {
+    let reason = &entry.up.reason;
+    if reason.is_traffic() {
+        let example = present_example(entry.function);
+        let (caller, example) = example
+            .map(|example| (example.caller, example.request))
+            .unwrap_or_default();
+        return RecordedCause {
+            kind: CauseKind::Client,
+            subject: entry.function.id.name.to_string(),
+            caller,
+            example,
+        };
     }
 
     // The Jobs of one CronJob differ only in a number.
-    if let Reason::RunningJob(job) | Reason::DailyJob(job) = &mut reason
+    let mut subject = entry.clause();
+    if let Reason::RunningJob(job) | Reason::DailyJob(job) = reason
         && let Some((cron_job, number)) = job.rsplit_once('-')
         && number.parse::<u64>().is_ok()
     {
-        *job = format!("{cron_job}-*").into();
+        subject = subject.replace(&**job, &format!("{cron_job}-*"));
     }
 
-    let text = match &member.services.stop_blocker {
-        Some(blocker) if reason == Reason::ServiceObstacle => blocker.to_string(),
-        _ => because(&reason, &member.spec),
+    let kind = match reason {
+        Reason::NotOff | Reason::ServiceObstacle => CauseKind::Obstacle,
+        _ => CauseKind::Other,
     };
-    RecordedCause::Member {
-        text: format!("{}: {text}", member.id.name),
-        remedy: remedy(&reason).map(str::to_owned),
+    cause_without_client(kind, subject, &entry.obstacle().unwrap_or_default())
+}
+
+/// Returns the cause for a group that has no reason to be up, and is not asleep yet.
+fn cause_of_stop(members: &[Arc<Function>]) -> RecordedCause {
+    let mut failures = members.iter();
+    let (subject, details) = match failures.find_map(|member| member.workload.failed_write.as_ref())
+    {
+        Some(failure) => ("its stop has failed", &**failure),
+        None => ("its members are stopping", ""),
+    };
+    cause_without_client(CauseKind::Other, subject.to_owned(), details)
+}
+
+fn cause_without_client(kind: CauseKind, subject: String, details: &str) -> RecordedCause {
+    RecordedCause {
+        kind,
+        subject,
+        caller: String::new(),
+        example: details[..details.floor_char_boundary(DETAILS_MAX)].to_owned(),
     }
 }
 
-fn present_client(members: &[Arc<Function>]) -> Option<RecordedCause> {
-    let (member, example) = members
-        .iter()
-        .filter_map(|member| Some((member, use_advice::present_example(member)?)))
-        .max_by_key(|(_, example)| example.relevance())?;
+/// Names a member that keeps its pods while its group sleeps, with the reason.
+pub(super) fn member_that_stays_up(members: &[Arc<Function>]) -> Option<String> {
+    let reasons = ReasonList::of_group(members);
+    let mut entries = reasons.entries().iter();
+    let entry = entries.find(|entry| entry.stays_up_alone())?;
 
-    Some(RecordedCause::Client {
-        member: member.id.name.to_string(),
-        request: example.request,
-        caller: example.caller,
-    })
-}
-
-fn remedy(reason: &Reason) -> Option<&'static str> {
-    Some(match reason {
-        Reason::KeptUp(_) => "Remove or shorten that setting.",
-        Reason::RunningJob(_) | Reason::DailyJob(_) => "End the Job, or suspend its CronJob.",
-        Reason::Rollout | Reason::FailedRollout => "Fix or undo a rollout that does not finish.",
-        Reason::HarmfulStop => "Follow the warning about this member.",
-        Reason::Autoscaler(_) => "Let the autoscaler scale to zero, or remove it.",
-        Reason::NotOff | Reason::ServiceObstacle | Reason::Working(_) => {
-            "Remove the obstacle that `slimfaas why` names, or add an Off period to SlimFaas/Schedule."
+    let mut conflicts = entry.function.plan.conflicts.iter();
+    match conflicts.find(|conflict| conflict.prevented_stop() == Some(PreventedStop::Any)) {
+        Some(Conflict::LosesData(loss, _)) => {
+            Some(format!("{} stays up: {loss}", entry.function.id.name))
         }
-        Reason::Call | Reason::Busy | Reason::WaitingRequests | Reason::DirectConnections => {
-            "Add a period with the mode OnClick to SlimFaas/Schedule."
-        }
-        _ => return None,
-    })
-}
-
-/// Describes a cause. For the reader of one namespace, a `tenant`, it names no other.
-pub(super) fn describe(cause: &RecordedCause, seconds: u64, tenant: Option<&str>) -> AwakeCause {
-    let (cause, remedy) = match cause {
-        RecordedCause::Member { text, remedy } => (text.clone(), remedy.clone()),
-        RecordedCause::Client {
-            member,
-            request,
-            caller,
-        } => {
-            let mut example = UseExample::new(UseState::Ended, 0, request, caller);
-            if let Some(namespace) = tenant {
-                use_advice::hide_foreign_caller(&mut example, namespace);
-            }
-            let cause = format!("{member}: {}", use_advice::describe_client(&example));
-            let mut remedy = use_advice::remedy(&example);
-            if request.is_empty() && example.caller.contains('/') {
-                remedy += &format!(
-                    " If the caller may fail during sleep, add Caller:{caller} to SlimFaas/NoWake."
-                );
-            }
-            (cause, Some(remedy))
-        }
-    };
-    AwakeCause {
-        cause,
-        seconds,
-        remedy,
+        _ => Some(entry.clause()),
     }
 }
 
@@ -204,6 +172,6 @@ pub(super) fn warnings(members: &[Arc<Function>]) -> Vec<String> {
             ));
         }
     }
-    warnings.extend(group::advice(members, |_| None));
+    warnings.extend(group::advice(members));
     warnings
 }

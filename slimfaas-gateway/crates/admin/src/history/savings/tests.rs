@@ -6,7 +6,9 @@ use slimfaas_model::resources::{FunctionResources, Resources};
 use slimfaas_model::scaling::group::GroupPhase;
 use slimfaas_model::spec::{Dependency, FunctionSpec};
 use slimfaas_orchestrator::{ScaleError, Scaling};
-use slimfaas_registry::decision::{Decision, GroupDecision, MemberReason, Reason};
+use slimfaas_registry::decision::{
+    Decision, GroupDecision, Reason, ReasonEffect, ReasonScope, ReasonTerm, UpReason,
+};
 use slimfaas_registry::pod::{Pod, PodState};
 use slimfaas_registry::{FunctionReport, Registry};
 
@@ -78,11 +80,23 @@ fn gateway(run_mode: RunMode, reason: Option<Reason>) -> Arc<History> {
         } else {
             GroupPhase::Awake
         },
-        kept_up_by: reason.map(|reason| MemberReason { member: id, reason }),
+        kept_up_by: None,
         awaited: Vec::new(),
     };
+    let live = Arc::clone(&registry.view().functions()[0].live);
+    if reason == Some(Reason::Busy) {
+        live.calls.in_flight.enter();
+    }
+    let reasons = reason.map(|reason| UpReason {
+        reason,
+        effect: ReasonEffect::Keep,
+        scope: ReasonScope::Group,
+        age: None,
+        term: ReasonTerm::Indefinite,
+    });
     let mut decision = Decision {
         replicas,
+        reasons: Vec::from_iter(reasons),
         group: Some(Arc::new(group)),
         ..Decision::default()
     };
@@ -93,7 +107,6 @@ fn gateway(run_mode: RunMode, reason: Option<Reason>) -> Arc<History> {
         };
     }
 
-    let live = Arc::clone(&registry.view().functions()[0].live);
     live.publish_decision(decision);
     live.examples
         .report_peers(Some(UseExample::new(UseState::Open, 1, "", "bank/pool")));
@@ -125,7 +138,7 @@ async fn a_crash_loses_only_the_time_since_the_last_save_and_says_so() {
     run(&gateway(RunMode::Real, None), &cluster, 12).await;
     sleep(Duration::from_hours(48)).await;
 
-    let report = run(&gateway(RunMode::Real, Some(Reason::Call)), &cluster, 1).await;
+    let report = run(&gateway(RunMode::Real, Some(Reason::Busy)), &cluster, 1).await;
 
     assert_eq!(report.asleep_seconds, 600);
     assert_eq!(report.observed_seconds, 660);
@@ -152,14 +165,19 @@ async fn a_dry_run_counts_neither_in_metrics_nor_in_the_real_report() {
 async fn names_the_cause_and_its_remedy_but_no_other_namespace_to_a_tenant() {
     for (reason, cause, remedy) in [
         (
-            Reason::DirectConnections,
-            "db: a connection from bank/pool",
-            "Caller:bank/pool",
+            Reason::Busy,
+            "db is used by a connection from bank/pool",
+            Some("OnClick"),
+        ),
+        (
+            Reason::NotOff,
+            "db cannot sleep when idle",
+            Some("the mode Off"),
         ),
         (
             Reason::DailyJob("backup-29984160".into()),
-            "db: the Job backup-* is running",
-            "CronJob",
+            "the Job backup-* is running",
+            None,
         ),
     ] {
         let cluster = cluster();
@@ -167,7 +185,13 @@ async fn names_the_cause_and_its_remedy_but_no_other_namespace_to_a_tenant() {
         let found = run(&history, &cluster, 1).await.kept_awake_by.remove(0);
 
         assert_eq!((found.cause.as_str(), found.seconds), (cause, 60));
-        assert!(found.remedy.unwrap().contains(remedy));
+        assert_eq!(found.remedy.is_some(), remedy.is_some());
+        assert!(
+            found
+                .remedy
+                .unwrap_or_default()
+                .contains(remedy.unwrap_or_default())
+        );
         let of_tenant = history.report(&ReportScope::Tenant("shop".into()), 30, &*cluster);
         assert_eq!(of_tenant.groups[0].kept_awake_by.len(), 1);
         assert!(!format!("{of_tenant:?}").contains("bank"));
@@ -207,4 +231,30 @@ async fn time_without_an_agent_is_unobserved() {
         (report.observed_seconds, report.unobserved_seconds),
         (0, 60)
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_savings_of_a_deleted_group_stay_in_the_total_but_not_in_a_tenants() {
+    let cluster = cluster();
+    let history = gateway(RunMode::Real, None);
+    run(&history, &cluster, 30).await;
+    assert_eq!(
+        history
+            .report(&ReportScope::All, 30, &*cluster)
+            .removed
+            .count,
+        0
+    );
+
+    history.registry.remove(&FunctionId::new("shop", "db"));
+
+    for (scope, cpu_hours) in [
+        (ReportScope::All, 0.5),
+        (ReportScope::Namespace("shop".into()), 0.5),
+        (ReportScope::Namespace("bank".into()), 0.0),
+        (ReportScope::Tenant("shop".into()), 0.0),
+    ] {
+        let report = history.report(&scope, 30, &*cluster);
+        assert_eq!(report.removed.released.cpu_hours, cpu_hours);
+    }
 }

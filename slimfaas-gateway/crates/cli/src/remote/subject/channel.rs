@@ -11,6 +11,7 @@ use http::Method;
 use serde::de::DeserializeOwned;
 
 use crate::connection::{GatewayConnection, GatewayLocation, GatewayOptions};
+use crate::remote::overview::fetch_state;
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -54,6 +55,19 @@ impl CommandChannel {
             Self::Http(gateway) => gateway.is_forwarded_with_token(),
             #[cfg(feature = "kubernetes")]
             Self::Namespace(_) => true,
+        }
+    }
+
+    /// Lists the groups that the user has selected, as `NAME.NAMESPACE`.
+    pub(super) async fn groups(&self) -> Result<Vec<String>> {
+        match self {
+            Self::Http(gateway) => {
+                let groups = fetch_state(gateway).await?.groups.into_iter();
+                let names = groups.map(|group| format!("{}.{}", group.name, group.namespace));
+                Ok(names.collect())
+            }
+            #[cfg(feature = "kubernetes")]
+            Self::Namespace(channel) => channel.groups().await,
         }
     }
 

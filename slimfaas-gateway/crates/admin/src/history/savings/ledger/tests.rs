@@ -11,18 +11,22 @@ fn asleep() -> GroupSample {
     GroupSample {
         phase: GroupPhase::Asleep,
         cause: None,
+        was_called: false,
         requests: REQUESTS,
         released: REQUESTS,
     }
 }
 
-fn awake(text: &str) -> GroupSample {
+fn awake(caller: &str) -> GroupSample {
     GroupSample {
         phase: GroupPhase::Awake,
-        cause: Some(RecordedCause::Member {
-            text: text.to_owned(),
-            remedy: None,
+        cause: Some(RecordedCause {
+            kind: CauseKind::Client,
+            subject: "web".to_owned(),
+            caller: caller.to_owned(),
+            example: String::new(),
         }),
+        was_called: true,
         requests: REQUESTS,
         released: Resources::default(),
     }
@@ -45,11 +49,7 @@ fn office(days: u64) -> GroupRecord {
 }
 
 fn report(record: &GroupRecord, days: u64) -> GroupReport {
-    record.report(days, record.sampled_at, |cause, seconds| AwakeCause {
-        cause: format!("{cause:?}"),
-        seconds,
-        remedy: None,
-    })
+    record.report(days, record.sampled_at)
 }
 
 #[test]
@@ -66,7 +66,8 @@ fn adds_up_the_requested_days_and_forgets_those_before_the_thirtieth() {
         assert_eq!(report.wakes, days);
         assert_eq!(report.released.cpu_hours, (2 * hours_asleep) as f64);
         assert_eq!(report.remaining.memory_gib_hours, (4 * 8 * days) as f64);
-        assert_eq!(report.kept_awake_by[0].seconds, 8 * days * HOUR_SECS);
+        let (_, seconds) = record.causes(days, record.sampled_at)[0];
+        assert_eq!(seconds, 8 * days * HOUR_SECS);
         assert_eq!(report.timeline.find('-'), Some(167));
         assert!(report.timeline.ends_with("9900000000-"));
     }
@@ -88,20 +89,37 @@ fn an_outage_is_neither_sleep_nor_use() {
 }
 
 #[test]
-fn a_new_monitor_is_found_among_the_paths_of_a_crawler() {
+fn a_new_monitor_is_found_among_a_thousand_callers() {
     let mut record = GroupRecord::new(START);
-    for page in 0..CAUSES_MAX {
-        spend(&mut record, &awake(&format!("/page/{page}")), 600);
+    for number in 0..CAUSES_MAX {
+        spend(&mut record, &awake(&format!("early/{number}")), 600);
     }
-    for path in 0..1000 {
-        spend(&mut record, &awake("/health"), 10);
-        spend(&mut record, &awake(&format!("/{path}")), 10);
+    for number in 0..1000 {
+        spend(&mut record, &awake("monitor"), 10);
+        spend(&mut record, &awake(&format!("late/{number}")), 10);
     }
 
-    let causes = report(&record, DAYS_MAX).kept_awake_by;
+    let causes = record.causes(DAYS_MAX, record.sampled_at);
     assert_eq!(causes.len(), CAUSES_MAX);
-    assert!(causes[0].cause.contains("/health"), "{causes:?}");
-    assert_eq!(causes[0].seconds, 10_000);
+    assert_eq!(
+        (causes[0].0.caller.as_str(), causes[0].1),
+        ("monitor", 10_000)
+    );
+}
+
+#[test]
+fn the_paths_of_one_caller_are_one_cause() {
+    let mut record = GroupRecord::new(START);
+    for order in 1..=10 {
+        let mut sample = awake("shop/client");
+        sample.cause.as_mut().unwrap().example = format!("GET /orders/{order}");
+        spend(&mut record, &sample, 10);
+    }
+
+    let [(cause, seconds)] = record.causes(DAYS_MAX, record.sampled_at)[..] else {
+        panic!("several causes");
+    };
+    assert_eq!((cause.example.as_str(), seconds), ("GET /orders/10", 100));
 }
 
 fn ledger_of(record: &GroupRecord) -> SavingsLedger {
@@ -141,15 +159,37 @@ fn a_namespace_with_many_groups_loses_only_its_own_days() {
 }
 
 #[test]
-fn forgets_a_removed_group_after_a_day_unless_its_namespace_is_unlisted() {
+fn a_removed_group_keeps_its_real_savings_for_thirty_days() {
+    for (is_dry, days, expected_hours) in [(false, 2, 32.0), (true, 2, 0.0), (false, 30, 0.0)] {
+        let mut record = office(1);
+        record.is_dry = is_dry;
+        let now = record.sampled_at + days * DAY_SECS;
+        let mut ledger = ledger_of(&record);
+
+        ledger.forget_removed(|_namespace| true, now);
+
+        let removed = ledger.removed(|_namespace, _key| true, DAYS_MAX, now);
+        assert_eq!(removed.released.cpu_hours, expected_hours);
+        assert_eq!(removed.count, u64::from(expected_hours > 0.0));
+        assert!(ledger.to_row().len() < 100);
+    }
+}
+
+#[test]
+fn keeps_the_whole_record_for_a_day_or_while_its_namespace_is_unlisted() {
     for (is_listed, hours, is_kept) in [
         (true, 23, true),
         (true, 24, false),
         (false, 24, true),
         (false, 720, false),
     ] {
-        let mut ledger = ledger_of(&GroupRecord::new(START));
-        ledger.forget_removed(|_| is_listed, START + hours * HOUR_SECS);
-        assert_eq!(ledger.get("shop", 0).is_some(), is_kept, "{hours}");
+        let record = office(1);
+        let mut ledger = ledger_of(&record);
+        ledger.forget_removed(|_| is_listed, record.sampled_at + hours * HOUR_SECS);
+        assert_eq!(
+            ledger.to_row() == ledger_of(&record).to_row(),
+            is_kept,
+            "{hours}"
+        );
     }
 }

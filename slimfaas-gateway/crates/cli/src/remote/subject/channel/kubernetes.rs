@@ -130,6 +130,15 @@ impl NamespaceChannel {
         })
     }
 
+    pub(super) async fn groups(&self) -> Result<Vec<String>> {
+        let status = self.read(STATUS).await?;
+        let groups = status
+            .values()
+            .filter_map(|text| serde_json::from_str::<GroupSummary>(text).ok());
+        let names = groups.map(|group| format!("{}.{}", group.name, self.namespace));
+        Ok(names.collect())
+    }
+
     /// Returns the key of a function, and its state as a history without a past.
     fn find_function(
         &self,

@@ -1,0 +1,172 @@
+//! Words the causes of a group's time awake, and advises on the main one if it rarely sleeps. Pure.
+
+use std::time::Duration;
+
+use slimfaas_api::report::{AwakeCause, GroupReport};
+use slimfaas_model::example::{UseExample, UseState};
+
+use super::ledger::{CauseKind, RecordedCause};
+
+/// A group that sleeps for less than this share of its time rarely sleeps. One that is used during
+/// all office hours sleeps for three quarters.
+const RARE_SLEEP_RATIO: f64 = 0.25;
+
+/// Inactivity timeouts for which a group has to be observed before its sleep counts as rare.
+const TIMEOUTS_OBSERVED_MIN: u32 = 3;
+
+/// Last segments of the paths of health checks. The gateway must answer no other path in place of
+/// the application.
+const HEALTH_CHECKS: [&str; 6] = [
+    "health",
+    "healthcheck",
+    "healthz",
+    "livez",
+    "ping",
+    "readyz",
+];
+
+const ON_CLICK: &str = "Add a period with the mode OnClick to SlimFaas/Schedule, such as each \
+    night. During it, visitors get a page with a button that starts the application, and other \
+    callers get an error.";
+
+const OFF: &str = "Remove that obstacle, or add a period with the mode Off to SlimFaas/Schedule, \
+    such as each night. During it, all calls fail.";
+
+/// Adds the `recorded` causes to a report, the longest first. For the reader of one namespace, a
+/// `tenant`, they name no other.
+pub(super) fn add_to(
+    report: &mut GroupReport,
+    recorded: &[(&RecordedCause, u64)],
+    idle_timeout: Duration,
+    tenant: Option<&str>,
+) {
+    let mut unexplained = report.observed_seconds - report.asleep_seconds;
+    for (cause, seconds) in recorded {
+        unexplained = unexplained.saturating_sub(*seconds);
+        report.kept_awake_by.push(AwakeCause {
+            cause: describe(cause, tenant),
+            seconds: *seconds,
+            remedy: None,
+        });
+    }
+
+    if rarely_sleeps(report, idle_timeout)
+        && let Some((main, _)) = recorded.first()
+    {
+        report.obstacle = Some(headline(main, tenant));
+        report.kept_awake_by[0].remedy = remedy(main);
+    }
+
+    // The ledger has forgotten the causes that were rare.
+    if unexplained > 0 {
+        report.kept_awake_by.push(AwakeCause {
+            cause: "other causes".to_owned(),
+            seconds: unexplained,
+            remedy: None,
+        });
+    }
+}
+
+fn rarely_sleeps(report: &GroupReport, idle_timeout: Duration) -> bool {
+    let observed = Duration::from_secs(report.observed_seconds);
+    let asleep = Duration::from_secs(report.asleep_seconds);
+    observed >= idle_timeout.saturating_mul(TIMEOUTS_OBSERVED_MIN)
+        && asleep < observed.mul_f64(RARE_SLEEP_RATIO)
+}
+
+fn client_of(cause: &RecordedCause) -> UseExample {
+    UseExample::new(UseState::Ended, 0, &cause.example, &cause.caller)
+}
+
+/// Describes a cause without the details of an obstacle.
+fn headline(cause: &RecordedCause, tenant: Option<&str>) -> String {
+    if cause.kind != CauseKind::Client {
+        return cause.subject.clone();
+    }
+
+    let mut client = client_of(cause);
+    if let Some(namespace) = tenant {
+        client.hide_foreign_caller(namespace);
+    }
+    format!("{} is used by {}", cause.subject, client.client())
+}
+
+fn describe(cause: &RecordedCause, tenant: Option<&str>) -> String {
+    let headline = headline(cause, tenant);
+    if cause.kind == CauseKind::Client || cause.example.is_empty() {
+        return headline;
+    }
+    format!("{headline}: {}", cause.example)
+}
+
+fn remedy(cause: &RecordedCause) -> Option<String> {
+    match cause.kind {
+        CauseKind::Client => Some(match health_check(&client_of(cause)) {
+            Some(path) => format!(
+                "If that is a health check, add Path:{path} to SlimFaas/NoWake. During sleep, \
+                 SlimFaas then answers that path and all below it with 200 and the text \"asleep\"."
+            ),
+            None => ON_CLICK.to_owned(),
+        }),
+        CauseKind::Obstacle => Some(OFF.to_owned()),
+        CauseKind::Other => None,
+    }
+}
+
+fn health_check(client: &UseExample) -> Option<String> {
+    let path = client.no_wake_path()?;
+    let (_, last_segment) = path.rsplit_once('/')?;
+    let is_whole_path = client.request.ends_with(&path);
+    (is_whole_path && HEALTH_CHECKS.contains(&last_segment)).then_some(path)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TIMEOUT: Duration = Duration::from_secs(300);
+
+    fn report(request: &str, asleep_seconds: u64, awake_seconds: u64) -> GroupReport {
+        let cause = RecordedCause {
+            kind: CauseKind::Client,
+            subject: "web".to_owned(),
+            caller: "edge/traefik".to_owned(),
+            example: request.to_owned(),
+        };
+        let mut report = GroupReport {
+            observed_seconds: asleep_seconds + awake_seconds,
+            asleep_seconds,
+            ..GroupReport::default()
+        };
+        add_to(&mut report, &[(&cause, awake_seconds - 10)], TIMEOUT, None);
+        report
+    }
+
+    #[test]
+    fn advises_an_answer_in_place_of_the_application_only_for_a_health_check() {
+        for (request, expected) in [
+            ("GET /api/healthz", "add Path:/api/healthz to"),
+            ("GET /page", "OnClick"),
+            ("GET /hello/orders", "OnClick"),
+            ("GET /health/records", "OnClick"),
+            ("GET /health/...", "OnClick"),
+            ("POST /health", "OnClick"),
+            ("", "OnClick"),
+        ] {
+            let remedy = report(request, 0, 3600).kept_awake_by.remove(0).remedy;
+            assert!(remedy.unwrap().contains(expected), "{request}");
+        }
+    }
+
+    #[test]
+    fn a_group_that_sleeps_or_is_new_gets_no_advice() {
+        for (asleep, awake, has_advice) in [(0, 900, true), (0, 890, false), (1200, 3600, false)] {
+            let report = report("GET /", asleep, awake);
+
+            assert_eq!(report.obstacle.is_some(), has_advice);
+            let causes = &report.kept_awake_by;
+            assert_eq!(causes[0].remedy.is_some(), has_advice);
+            assert_eq!(causes[0].seconds + causes[1].seconds, awake);
+        }
+    }
+}

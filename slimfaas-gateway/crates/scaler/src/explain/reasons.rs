@@ -1,0 +1,530 @@
+//! Words the reasons for which a function or a group is up. `slimfaas why`, the status, the
+//! history, Events and the report all take their sentences from here.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use slimfaas_config::plural::counted;
+use slimfaas_model::agent::{BUSY_CPUS, WorkKind};
+use slimfaas_model::example::{UseExample, UseState};
+use slimfaas_model::keep_up::KeepUpSetting;
+use slimfaas_model::plan::{Conflict, PreventedStop};
+use slimfaas_model::spec::FunctionSpec;
+use slimfaas_platform::clock::{self, Tick};
+use slimfaas_registry::decision::{
+    Decision, Reason, ReasonEffect, ReasonScope, ReasonTerm, UpReason,
+};
+use slimfaas_registry::view::Function;
+
+use super::{at_most, demanded, exactly, sentence, span};
+use crate::reasons::{Uses, remaining};
+
+/// Maximum difference between the times that two gateways assign to one direct connection. Each
+/// dates it by the agent's report, and tells its peers.
+const REPORT_SKEW: Duration = Duration::from_secs(1);
+
+/// Describes `reason` as a clause that can follow "because".
+pub fn because(reason: &Reason, spec: &FunctionSpec) -> String {
+    clause(reason, spec, "it")
+}
+
+/// Describes the `reason` of a workload, for which `it` is the word.
+fn clause(reason: &Reason, spec: &FunctionSpec, it: &str) -> String {
+    match reason {
+        Reason::WaitingRequests => format!("a request waits for {it}"),
+        Reason::Busy => format!("{it} has requests in flight"),
+        Reason::DirectConnections => format!("{it} has direct connections"),
+        Reason::ServiceObstacle | Reason::NotOff => format!("{it} cannot sleep when idle"),
+        Reason::Call => format!("{it} was called"),
+        Reason::KeptUp(setting) => describe_setting(*setting, spec),
+        Reason::ScheduledOff => format!("{it} is off by its schedule"),
+        Reason::Working(WorkKind::Cpu) => format!("{it} needs more than {BUSY_CPUS} CPU"),
+        Reason::Working(WorkKind::Process) => {
+            format!("{it} runs a process that `kubectl exec` has left behind")
+        }
+        Reason::FinishingCalls => format!("{it} still runs queued calls"),
+        Reason::DependentWaiting(other) => format!("{other} depends on {it} and is in use"),
+        Reason::DependentCalled(other) => format!("{other} depends on {it} and was called"),
+        Reason::DependentUp(other) => format!("{other} depends on {it} and is still up"),
+        Reason::AnyCalled => format!("{it} wakes with any function, and one was called"),
+        Reason::NeverCalled | Reason::FoundRunning => format!("{it} has had no request yet"),
+        Reason::Idle => format!("{it} is not in use"),
+        Reason::SleepRequested => format!("an operator asked {it} to sleep"),
+        Reason::RecentStart => format!("{it} was woken or scaled up recently"),
+        Reason::Frozen => format!("{it} is not in use and is frozen"),
+        Reason::BlockedByDependency(blocker) => format!("{blocker} is not ready"),
+        Reason::StartsAfterStop => format!("{it} waits for its old pods to terminate"),
+        Reason::AwaitsTurn => format!("{it} awaits its turn among scheduled starts"),
+        Reason::Unschedulable => "no node has room for another pod".to_owned(),
+        Reason::Demand(demand) => demanded(demand),
+        Reason::Autoscaler(autoscaler) => format!("{autoscaler} scales {it}"),
+        Reason::Triggers => format!("the triggers of SlimFaas/Scale ask for {it}"),
+        Reason::Replacement => {
+            "a frozen pod that did not answer or get its requests back is replaced".to_owned()
+        }
+        Reason::DryRun => format!("{it} is in a dry run"),
+        Reason::Paused => "SlimFaas/Paused is Stopped".to_owned(),
+        Reason::StoppedByOwner => format!("the owner has scaled {it} to zero"),
+        Reason::Rollout => format!("{it} has a new pod template"),
+        Reason::FailedRollout => format!("{it} has a failed rollout"),
+        Reason::HarmfulStop => format!("{it} is not safe to stop"),
+        Reason::UnknownConnections => {
+            format!("{it} had direct connections, and the agent of its node has stopped reporting")
+        }
+        Reason::MemberWaiting(member) => format!("{} of its group is needed", member.name),
+        Reason::MemberUp(member) => format!("{} keeps its group awake", member.name),
+        Reason::StopsAfter(member) => format!(
+            "{it} stops after {} (callers stop first, members with a claim last)",
+            member.name
+        ),
+        Reason::RunningJob(job) | Reason::DailyJob(job) => format!("the Job {job} is running"),
+    }
+}
+
+fn describe_setting(setting: KeepUpSetting, spec: &FunctionSpec) -> String {
+    match setting {
+        KeepUpSetting::Minimum => format!("SlimFaas/ReplicasMin is {}", spec.replicas_min),
+        KeepUpSetting::ScheduledMinimum => {
+            "SlimFaas/Schedule sets a minimum of replicas at this time".to_owned()
+        }
+        KeepUpSetting::WakeUp => "its schedule woke it".to_owned(),
+        KeepUpSetting::AwakePeriod => "SlimFaas/Schedule keeps it awake".to_owned(),
+        KeepUpSetting::Hold => "`slimfaas wake` or a visitor holds it awake".to_owned(),
+        KeepUpSetting::Pause => "SlimFaas/Paused is Up".to_owned(),
+    }
+}
+
+/// Returns the conflict that is behind a function's `reason`, if that is an obstacle.
+pub fn obstacle_behind<'a>(function: &'a Function, reason: &Reason) -> Option<&'a Conflict> {
+    let find = |stop| {
+        let mut conflicts = function.plan.conflicts.iter();
+        conflicts.find(|conflict| conflict.prevented_stop() == Some(stop))
+    };
+    match reason {
+        Reason::HarmfulStop => find(PreventedStop::Any),
+        Reason::ServiceObstacle | Reason::NotOff => {
+            find(PreventedStop::WhenIdle).or_else(|| find(PreventedStop::Any))
+        }
+        _ => None,
+    }
+}
+
+/// The facts that a text may contain, the fewest first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ReasonDetail {
+    /// Neither times nor traffic, so that the text stays true until the state changes.
+    Lasting,
+    /// Times, counts and callers.
+    Callers,
+    /// Also the paths of requests, which are not for every reader.
+    Requests,
+}
+
+/// The subject of a [`ReasonList`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ListSubject {
+    /// One function or member, which sentences call "it".
+    Workload,
+    /// A group, whose members are named.
+    Group,
+}
+
+/// One reason, with the workload that has it.
+pub struct ListedReason<'a> {
+    /// The function or member.
+    pub function: &'a Function,
+    /// The reason, whose times count from the creation of its list.
+    pub up: UpReason,
+    subject: ListSubject,
+}
+
+/// The reasons for which a function or a group is up at this moment, the strongest first.
+pub struct ReasonList<'a>(Vec<ListedReason<'a>>);
+
+/// A [`ReasonList`] in words.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ReasonSummary {
+    /// The strongest reason and what follows it, in sentences.
+    pub text: String,
+    /// Time until the last reason ends, unless a call comes first.
+    pub sleeps_in: Option<Duration>,
+    /// Clients use it at this moment.
+    pub has_traffic: bool,
+}
+
+impl<'a> ReasonList<'a> {
+    /// Lists the reasons that a function or a member itself has.
+    pub fn of_function(function: &'a Function) -> Self {
+        let mut list = Self::of([function], ListSubject::Workload);
+
+        // Such a reason keeps no replica that the minimum would not keep.
+        let minimum = function.live.planned().keep_up.replicas;
+        if function.spec.group.is_none() && minimum > 0 && function.replicas_requested <= minimum {
+            list.0
+                .retain(|entry| !matches!(entry.up.term, ReasonTerm::Left(_)));
+        }
+        list
+    }
+
+    /// Lists the reasons of all `members`. Those that concern the whole group come first.
+    pub fn of_group(members: &'a [Arc<Function>]) -> Self {
+        Self::of(members.iter().map(AsRef::as_ref), ListSubject::Group)
+    }
+
+    fn of(functions: impl IntoIterator<Item = &'a Function>, subject: ListSubject) -> Self {
+        let now = Tick::of(clock::now());
+        let mut entries = Vec::new();
+        for function in functions {
+            for up in present_reasons(function, now) {
+                entries.push(ListedReason {
+                    function,
+                    up,
+                    subject,
+                });
+            }
+        }
+
+        entries.sort_by_key(|entry| {
+            let up = &entry.up;
+            let rank = match (up.effect, up.term) {
+                (_, ReasonTerm::InUse) if up.reason.is_traffic() => 0,
+                (_, ReasonTerm::InUse) => 1,
+                (ReasonEffect::Start, ReasonTerm::Indefinite) => 2,
+                (ReasonEffect::Start, _) => 3,
+                (ReasonEffect::Keep, _) => 4,
+            };
+            (!entry.keeps_all_up(), rank, up.age.unwrap_or(Duration::MAX))
+        });
+        Self(entries)
+    }
+
+    /// Returns the reasons, the strongest first.
+    pub fn entries(&self) -> &[ListedReason<'a>] {
+        &self.0
+    }
+
+    /// Returns the reasons that keep all of the subject up, and not only one member.
+    pub fn deciding(&self) -> impl Iterator<Item = &ListedReason<'a>> {
+        self.0.iter().filter(|entry| entry.keeps_all_up())
+    }
+
+    /// Words the list. Returns `None` if no reason keeps all of the subject up.
+    pub fn summarize(&self, detail: ReasonDetail) -> Option<ReasonSummary> {
+        let first = self.deciding().next()?;
+        let decision = first.function.live.planned();
+        let lasting = self.deciding().find(|entry| entry.outlasts_timeout());
+
+        // The timeout of a member is that of its group.
+        let is_member = first.subject == ListSubject::Workload && decision.group.is_some();
+        let sleeps_in = match lasting {
+            None if !is_member => self.time_left(&decision),
+            _ => None,
+        };
+
+        let text = if detail == ReasonDetail::Lasting {
+            self.describe_lasting(&decision)
+        } else {
+            let mut sentences = vec![first.describe(detail)];
+            sentences.extend(lasting.map(|entry| entry.describe(detail)));
+            sentences.dedup();
+            sentences.extend(sleeps_in.map(|left| first.describe_end(&decision, left)));
+            sentences.join(" ")
+        };
+        Some(ReasonSummary {
+            text,
+            sleeps_in,
+            has_traffic: first.up.term == ReasonTerm::InUse && first.up.reason.is_traffic(),
+        })
+    }
+
+    /// Returns the time until the inactivity timeout ends, if it runs.
+    fn time_left(&self, decision: &Decision) -> Option<Duration> {
+        let mut longest = None;
+        for entry in self.deciding() {
+            match entry.up.term {
+                ReasonTerm::InUse => return None,
+                ReasonTerm::Left(left) if entry.up.reason != Reason::Frozen => {
+                    longest = longest.max(Some(left));
+                }
+                ReasonTerm::Left(_) | ReasonTerm::AtMost(_) | ReasonTerm::Indefinite => {}
+            }
+        }
+
+        // The grace period of a start includes its deadline, until the next decision.
+        longest.map(|left| left.min(decision.idle_timeout))
+    }
+
+    fn describe_lasting(&self, decision: &Decision) -> String {
+        // Work goes along with most requests, and so is named only once it delays the stop.
+        let is_idle = self.time_left(decision).is_none()
+            && self
+                .deciding()
+                .all(|entry| entry.up.term != ReasonTerm::InUse);
+        let lasting = self.deciding().find(|entry| match entry.up.term {
+            ReasonTerm::Indefinite => true,
+            ReasonTerm::InUse => !entry.up.reason.is_traffic(),
+            ReasonTerm::AtMost(_) => is_idle,
+            ReasonTerm::Left(_) => false,
+        });
+
+        match lasting {
+            Some(entry) => entry.describe(ReasonDetail::Lasting),
+            None => format!(
+                "Sleeps after {} without use.",
+                exactly(decision.idle_timeout)
+            ),
+        }
+    }
+}
+
+/// Returns the reasons of the function's last decision, as they are at `now`. Calls to a function
+/// that is up cause no decision, so its traffic is read anew.
+fn present_reasons(function: &Function, now: Tick) -> Vec<UpReason> {
+    let decision = function.live.planned();
+    let usage = function.usage(now);
+
+    let mut reasons = Vec::new();
+    if !decision.ignores_traffic() && !function.is_kept_stopped() {
+        reasons = Uses::of_traffic(&usage, now).in_force(decision.idle_timeout);
+    }
+
+    // `slimfaas sleep` may have ended the timeout of a call that the decision knew.
+    let counts_call = decision.reasons.iter().any(|up| up.reason == Reason::Call);
+    if !counts_call && usage.calls.last_call <= decision.at {
+        reasons.retain(|up| up.reason != Reason::Call);
+    }
+
+    let elapsed = decision.at.until(now);
+    for up in decision.reasons.iter().filter(|up| !up.reason.is_traffic()) {
+        // The scaler decides again when the last reason has ended.
+        let term = match up.term {
+            ReasonTerm::Left(left) => remaining(left, elapsed).map(ReasonTerm::Left),
+            ReasonTerm::AtMost(left) => remaining(left, elapsed).map(ReasonTerm::AtMost),
+            ReasonTerm::InUse | ReasonTerm::Indefinite => Some(up.term),
+        };
+        reasons.extend(term.map(|term| UpReason {
+            term,
+            age: up.age.map(|age| age.saturating_add(elapsed)),
+            ..up.clone()
+        }));
+    }
+    reasons
+}
+
+/// Returns the request or connection that best explains the traffic of a function, if any counts.
+pub fn present_example(function: &Function) -> Option<UseExample> {
+    let live = &function.live;
+    let timeout = live.planned().idle_timeout;
+
+    let direct = live.direct.example(&function.pods, Tick::of(clock::now()));
+    let all = live.examples.overall().into_iter().chain(direct);
+    all.filter(|example| example.state == UseState::Open || age_of(example) < timeout)
+        .max_by_key(UseExample::relevance)
+}
+
+/// Returns the time for which an example has been in its state.
+pub fn age_of(example: &UseExample) -> Duration {
+    Duration::from_millis(clock::unix_millis().saturating_sub(example.at))
+}
+
+impl ListedReason<'_> {
+    fn keeps_all_up(&self) -> bool {
+        // Each member has the Jobs of its group.
+        self.subject == ListSubject::Workload
+            || self.up.scope == ReasonScope::Group
+            || self.up.reason.job().is_some()
+    }
+
+    /// Returns whether the member keeps its pods for good, while the rest of its group sleeps.
+    pub fn stays_up_alone(&self) -> bool {
+        !self.keeps_all_up() && self.up.term == ReasonTerm::Indefinite
+    }
+
+    /// Returns whether the reason prevents the sleep that the inactivity timeout would bring.
+    fn outlasts_timeout(&self) -> bool {
+        self.up.term == ReasonTerm::Indefinite && !matches!(self.up.reason, Reason::KeptUp(_))
+    }
+
+    fn name(&self) -> &str {
+        match self.subject {
+            ListSubject::Workload => "it",
+            ListSubject::Group => &self.function.id.name,
+        }
+    }
+
+    /// Describes the reason as a clause that can follow "because".
+    pub fn clause(&self) -> String {
+        let text = clause(&self.up.reason, &self.function.spec, self.name());
+        match self.up.reason {
+            Reason::KeptUp(KeepUpSetting::Minimum) if self.subject == ListSubject::Group => {
+                format!("{text} for {}", self.name())
+            }
+            _ => text,
+        }
+    }
+
+    /// Describes the obstacle behind the reason with its remedy, if there is one.
+    pub fn obstacle(&self) -> Option<String> {
+        if let Some(conflict) = obstacle_behind(self.function, &self.up.reason) {
+            return Some(conflict.to_string());
+        }
+        if !matches!(self.up.reason, Reason::ServiceObstacle | Reason::NotOff) {
+            return None;
+        }
+        Some(self.function.services.stop_blocker.as_ref()?.to_string())
+    }
+
+    /// Describes the reason in sentences.
+    pub fn describe(&self, detail: ReasonDetail) -> String {
+        let clause = self.clause();
+        if let Some(obstacle) = self.obstacle() {
+            return format!("{}: {}", self.begin(&clause), sentence(&obstacle));
+        }
+
+        let [up, stays] = if self.function.spec.run_mode.is_dry() {
+            ["Would be up", "Would stay up"]
+        } else {
+            ["Up", "Stays up"]
+        };
+        match (&self.up.reason, self.up.term) {
+            (Reason::Call, _) => self.describe_last_call(detail),
+            (reason, _) if reason.is_traffic() => self.describe_traffic(detail),
+            (Reason::FoundRunning | Reason::NeverCalled, _) => "No request yet.".to_owned(),
+            (Reason::KeptUp(KeepUpSetting::Minimum), _) => format!("Always up: {clause}."),
+            (_, ReasonTerm::AtMost(left)) if detail > ReasonDetail::Lasting => {
+                format!("{stays} for {}, because {clause}.", at_most(left))
+            }
+            (_, ReasonTerm::AtMost(_) | ReasonTerm::Indefinite) => {
+                format!("{stays} because {clause}.")
+            }
+            (_, ReasonTerm::InUse | ReasonTerm::Left(_)) => format!("{up} because {clause}."),
+        }
+    }
+
+    /// Begins a sentence with a `clause` whose subject is the workload. A name keeps its case.
+    fn begin(&self, clause: &str) -> String {
+        match self.subject {
+            ListSubject::Workload => super::capitalized(clause),
+            ListSubject::Group => clause.to_owned(),
+        }
+    }
+
+    fn describe_end(&self, decision: &Decision, left: Duration) -> String {
+        let end = match decision.keep_up.replicas {
+            _ if self.function.spec.run_mode.is_dry() => "Would sleep".to_owned(),
+            min @ 1.. if self.subject == ListSubject::Workload => {
+                format!("Goes back to {}", counted(min, "replica"))
+            }
+            _ => "Sleeps".to_owned(),
+        };
+
+        let left = span(left);
+        if decision.ignores_traffic() {
+            format!("{end} in {left}.")
+        } else {
+            format!("{end} in {left} unless called.")
+        }
+    }
+
+    fn describe_last_call(&self, detail: ReasonDetail) -> String {
+        let example = present_example(self.function);
+        let mut text = format!("Last request {} ago", span(self.up.age.unwrap_or_default()));
+
+        let request = example.as_ref().map_or("", |example| &example.request);
+        let has_request = detail == ReasonDetail::Requests && !request.is_empty();
+        if has_request {
+            text += &format!(": {request}");
+        }
+        if self.subject == ListSubject::Group {
+            let comma = if has_request { "" } else { "," };
+            text += &format!("{comma} to {}", self.name());
+        }
+        if let Some(caller) = last_caller(self.function) {
+            text += &format!(", by {caller}");
+        }
+        text + "."
+    }
+
+    fn describe_traffic(&self, detail: ReasonDetail) -> String {
+        let (state, amount) = count_traffic(self.function);
+        let mut text = match self.subject {
+            ListSubject::Workload => format!("{}: {amount}.", super::capitalized(state)),
+            ListSubject::Group => format!("{} is {state}: {amount}.", self.name()),
+        };
+
+        if detail == ReasonDetail::Requests
+            && let Some(example) = present_example(self.function)
+            && example.state == UseState::Open
+        {
+            let age = span(age_of(&example));
+            text += &format!(" Open for {age}: {}.", example.client());
+        }
+
+        let callers = self.function.direct_connections().callers;
+        if self.up.reason == Reason::DirectConnections
+            && callers.iter().any(|caller| may_be_istio_proxy(caller))
+        {
+            text += " Istio keeps idle connections for an hour, unless a DestinationRule sets \
+                     idleTimeout.";
+        }
+        text
+    }
+}
+
+/// Returns a word for the present traffic of a function, and its amount.
+fn count_traffic(function: &Function) -> (&'static str, String) {
+    let usage = function.usage(Tick::of(clock::now()));
+    let in_flight = usage.calls.in_flight;
+
+    let example = function.live.examples.overall();
+    let is_relayed = example
+        .is_some_and(|example| example.state == UseState::Open && example.request.is_empty());
+    if in_flight > 0 && is_relayed {
+        let connections = counted(in_flight, "relayed connection");
+        return ("in use", format!("{connections} open"));
+    }
+
+    if in_flight > 0 {
+        let requests = counted(in_flight, "request");
+        let amount = match usage.calls.waiting {
+            0 => format!("{requests} in flight"),
+            1 => format!("{requests} in flight, 1 more waits for a slot"),
+            waiting => format!("{requests} in flight, {waiting} more wait for a slot"),
+        };
+        return ("busy", amount);
+    }
+
+    if usage.direct.open == 0 {
+        let requests = counted(usage.waiting(), "request");
+        return ("in use", format!("{requests} not answered yet"));
+    }
+    let mut amount = format!("{} open", counted(usage.direct.open, "direct connection"));
+    if !usage.direct.callers.is_empty() {
+        amount += &format!(", from {}", usage.direct.callers.join(", "));
+    }
+    ("in use", amount)
+}
+
+/// Returns who made the last call of a function, if this gateway knows it.
+fn last_caller(function: &Function) -> Option<String> {
+    let at = function.live.calls.total().last_call;
+    if let Some(caller) = function.live.stats.callers.caller_at(at) {
+        return Some(caller.to_string());
+    }
+
+    let last_connection = function.live.direct.last_use()?;
+    if last_connection.until(at) >= REPORT_SKEW {
+        return None;
+    }
+    let caller = function.direct_connections().callers.into_iter().next()?;
+    Some(format!("{caller}, on a direct connection"))
+}
+
+/// Guesses from a caller's `namespace/name` whether it is a gateway or a waypoint of Istio.
+fn may_be_istio_proxy(caller: &str) -> bool {
+    let mut words = caller.split(['/', '-']);
+    words.any(|word| matches!(word, "istio" | "waypoint"))
+}
+
+#[cfg(test)]
+mod tests;

@@ -10,6 +10,7 @@ use std::{fs, io};
 
 use super::cpu::{CpuReading, ThreadTimes};
 use super::observed::{CgroupId, FoundCgroups, PodCgroup};
+use super::probes::{PodProcesses, ProcessStat};
 
 /// The depth of the search for `kubepods`: it is at the first level, or deeper if the node is a
 /// container or the kubelet has a cgroup root of its own.
@@ -66,8 +67,72 @@ pub(crate) fn read_cpu(cgroup: &Path, procfs: &Path, threads_max: usize) -> Opti
 
     Some(CpuReading {
         used: Duration::from_micros(micros.parse().ok()?),
+        used_by_programs: None,
         threads: threads.collect(),
     })
+}
+
+/// Takes the exec probes of a pod out of a `reading` that has all its threads. The reading stays as
+/// it is unless all processes can be read.
+pub(crate) fn exclude_probes(
+    reading: &mut CpuReading,
+    pod: &Path,
+    procfs: &Path,
+    probe_timeout: Duration,
+) {
+    // Processes may have been forked since the threads were listed.
+    let count_max = 2 * reading.threads.len();
+    let containers: Option<Vec<_>> = subdirectories(pod)
+        .map(|container| read_processes(&container.path, procfs, count_max))
+        .collect();
+    let (Some(containers), Some(uptime)) = (containers, read_uptime(procfs)) else {
+        return;
+    };
+    let Some(processes) = PodProcesses::sort(&containers, probe_timeout, uptime) else {
+        return;
+    };
+
+    reading.used_by_programs = Some(processes.used_by_programs);
+    for probe in processes.probes {
+        for thread in subdirectories(&procfs.join(format!("{probe}/task"))) {
+            if let Ok(id) = thread.name.parse::<u32>() {
+                reading.threads.remove(&id);
+            }
+        }
+    }
+}
+
+fn read_uptime(procfs: &Path) -> Option<Duration> {
+    let text = fs::read_to_string(procfs.join("uptime")).ok()?;
+    let (seconds, _fraction) = text.split_once('.')?;
+    seconds.parse().ok().map(Duration::from_secs)
+}
+
+/// Reads the processes of a container. Returns `None` if it has more than `count_max`, or cgroups
+/// of its own, as with Docker in Docker.
+fn read_processes(container: &Path, procfs: &Path, count_max: usize) -> Option<Vec<ProcessStat>> {
+    // crun adds this level.
+    let inner = container.join("container");
+    let cgroup = if inner.is_dir() { &inner } else { container };
+    if subdirectories(cgroup).next().is_some() {
+        return None;
+    }
+
+    let file = fs::File::open(cgroup.join("cgroup.procs")).ok()?;
+    let mut processes = Vec::new();
+    for (count, id) in io::BufReader::new(file).lines().enumerate() {
+        // A process of another PID namespace is listed as 0.
+        let id = id.ok()?;
+        if id == "0" || count >= count_max {
+            return None;
+        }
+
+        // The process may have ended meanwhile. Its name need not be UTF-8.
+        if let Ok(stat) = fs::read(procfs.join(id).join("stat")) {
+            processes.push(ProcessStat::parse(&String::from_utf8_lossy(&stat))?);
+        }
+    }
+    Some(processes)
 }
 
 /// Adds the threads of a cgroup and of some levels below it, until there are `count_max`.
@@ -320,6 +385,39 @@ mod tests {
         assert_eq!(reading.used, Duration::from_micros(70));
         assert_eq!(reading.threads, [(4, times), (5, times)].into());
         assert_eq!(read_cpu(&pod, &procfs, 2).unwrap().threads.len(), 1);
+    }
+
+    #[test]
+    fn excludes_probes_unless_a_container_has_cgroups_of_its_own() {
+        let dir = tempfile::tempdir().unwrap();
+        let pod = create(dir.path(), "pod").path;
+        let procfs = create(dir.path(), "proc").path;
+        fs::write(pod.join("cpu.stat"), "usage_usec 70\n").unwrap();
+        fs::write(procfs.join("uptime"), "100.25 7.00\n").unwrap();
+
+        // The program has run since the boot, and the probe for a second.
+        let container = create(&pod, "a/container").path;
+        fs::write(container.join("cgroup.procs"), "4\n5\n").unwrap();
+        fs::write(container.join("cgroup.threads"), "4\n5\n").unwrap();
+        for (id, started_at) in [("4", 0), ("5", 9900)] {
+            let process = create(&procfs, id).path;
+            create(&process.join("task"), id);
+            let stat = format!(
+                "{id} (sh) S 1 0 0 0 0 0 0 0 0 0 3 0 0 0 0 0 1 0 {started_at} 0 0 0 0 0 0 0 0 0 0 0"
+            );
+            fs::write(process.join("stat"), stat).unwrap();
+            fs::write(process.join("schedstat"), "30 9 2\n").unwrap();
+        }
+
+        let read = || {
+            let mut reading = read_cpu(&pod, &procfs, 9).unwrap();
+            exclude_probes(&mut reading, &pod, &procfs, Duration::from_secs(1));
+            (reading.used_by_programs, reading.threads.len())
+        };
+        assert_eq!(read(), (Some(Duration::from_millis(30)), 1));
+
+        create(&container, "docker");
+        assert_eq!(read(), (None, 2));
     }
 
     #[test]

@@ -10,6 +10,11 @@ use crate::observed::CgroupId;
 /// Time that a runtime may take to end a probe after its timeout.
 const KILL_DELAY: Duration = Duration::from_secs(2);
 
+/// Returns whether a command is young enough to be a probe with this `timeout`.
+pub(crate) fn may_be_probe(started_at: Duration, timeout: Duration, now: Duration) -> bool {
+    now <= started_at + timeout + KILL_DELAY
+}
+
 /// The start times of the commands that a runtime has executed in one container.
 #[derive(Default)]
 pub(crate) struct ContainerCommands(Vec<Duration>);
@@ -29,7 +34,7 @@ impl ContainerCommands {
     pub(crate) fn outlasts_probe(&self, timeout: Duration, now: Duration) -> bool {
         self.0
             .iter()
-            .any(|started_at| *started_at + timeout + KILL_DELAY < now)
+            .any(|started_at| !may_be_probe(*started_at, timeout, now))
     }
 
     /// Returns whether the container has used up its pod's share of the kernel's map.

@@ -137,6 +137,13 @@ impl CountedCaller {
         }
     }
 
+    /// Ends the use by a caller that has no pod any more. A pod that has lost its network first has
+    /// never closed its connections.
+    fn abandon(&mut self, counts: CallerConnections) {
+        self.busy = 0;
+        self.used_at = Duration::from_nanos(counts.used_at);
+    }
+
     /// Prefers a `sampled` request to the former example, and both to a mere connection, as long as
     /// they agree with the counts.
     fn update_example(&mut self, sampled: Option<CallerUse>) -> &CallerUse {
@@ -247,7 +254,10 @@ impl PodCallers {
                 let mut caller = CountedCaller::new(key, counts, now);
                 caller.workload = identify(key);
                 if let Some(former) = former_callers.remove(&key) {
-                    caller.workload = caller.workload.or(former.workload);
+                    if caller.workload.is_none() && former.workload.is_some() {
+                        caller.workload = former.workload;
+                        caller.abandon(counts);
+                    }
                     caller.used_at = caller.used_at.max(former.used_at);
                     caller.example = former.example;
                 }
@@ -539,6 +549,19 @@ mod tests {
         assert_eq!((report.open, report.passive), (1, 7));
         assert_eq!(report.members, ["web"]);
         assert_eq!(report.callers, ["bank/thief"]);
+    }
+
+    #[test]
+    fn a_caller_without_a_pod_has_no_open_session() {
+        let session = [(OTHER, counts(1, 10))];
+        let client = [(OTHER, outsider("bank", "client"))];
+        let mut callers = PodCallers::default();
+
+        assert_eq!(observe(&mut callers, &session, &client).open, 1);
+        for _ in 0..2 {
+            assert_eq!(observe(&mut callers, &session, &[]).open, 0);
+        }
+        assert_eq!(observe(&mut callers, &session, &client).open, 1);
     }
 
     #[test]

@@ -32,14 +32,28 @@ pub(crate) struct ThreadTimes {
 pub(crate) struct CpuReading {
     /// The CPU time of the pod's cgroup, which includes processes that have ended.
     pub(crate) used: Duration,
+    /// The part of that time which `probes` attributes to running programs, if the pod has exec
+    /// probes.
+    pub(crate) used_by_programs: Option<Duration>,
     /// The threads by their IDs. One that is missing counts with the CPU time that it got.
     pub(crate) threads: BTreeMap<u32, ThreadTimes>,
 }
 
 impl CpuReading {
+    /// Returns the CPU time since `earlier`. Probes count only if they cannot be told apart, as
+    /// after a restart of a container, which takes the time of its programs with it.
+    fn used_since(&self, earlier: &Self) -> Duration {
+        let by_cgroup = self.used.saturating_sub(earlier.used);
+        let (Some(now), Some(before)) = (self.used_by_programs, earlier.used_by_programs) else {
+            return by_cgroup;
+        };
+        now.checked_sub(before)
+            .map_or(by_cgroup, |by_programs| by_programs.min(by_cgroup))
+    }
+
     /// Returns the CPU time that the pod would have used since `earlier` if no thread had waited.
     fn wanted_since(&self, earlier: &Self, elapsed: Duration) -> Duration {
-        let mut wanted = self.used.saturating_sub(earlier.used);
+        let mut wanted = self.used_since(earlier);
         for (id, times) in &self.threads {
             let Some(before) = earlier.threads.get(id) else {
                 continue;
@@ -115,6 +129,7 @@ mod tests {
         let ids = (0..).take(thread_count);
         let reading = CpuReading {
             used: Duration::from_secs(40),
+            used_by_programs: None,
             threads: ids.map(|id| (id, ThreadTimes::default())).collect(),
         };
         CpuMeter::new(reading, Duration::ZERO)
@@ -153,6 +168,27 @@ mod tests {
             let mut meter = meter_of(threads.len());
             assert_eq!(meter.work(), PodWork::Unmeasured);
             assert_eq!(pass(&mut meter, threads), expected, "{case}");
+        }
+    }
+
+    #[test]
+    fn probes_count_only_if_they_cannot_be_told_from_the_programs() {
+        let reading = |used_millis, by_programs_millis: Option<u64>| CpuReading {
+            used: Duration::from_millis(used_millis),
+            used_by_programs: by_programs_millis.map(Duration::from_millis),
+            threads: BTreeMap::new(),
+        };
+        let busy = PodWork::Busy(WorkKind::Cpu);
+
+        for (case, by_programs, expected) in [
+            ("only the probes compute", Some(3010), PodWork::Idle),
+            ("the program computes too", Some(4000), busy),
+            ("a container has been restarted", Some(10), busy),
+            ("the processes cannot be read", None, busy),
+        ] {
+            let mut meter = CpuMeter::new(reading(9000, Some(3000)), Duration::ZERO);
+            meter.record(reading(12_000, by_programs), WINDOW);
+            assert_eq!(meter.work(), expected, "{case}");
         }
     }
 

@@ -31,6 +31,7 @@ mod limits;
 mod observed;
 mod paths;
 mod policy;
+mod probes;
 mod redirects;
 mod requests;
 mod rotation;

@@ -278,11 +278,16 @@ impl UseSampler {
     }
 
     fn read_cpu(&mut self, pod: &NodePod, cgroup: &PodCgroup, threads_max: usize, now: Duration) {
-        let Some(reading) = cgroups::read_cpu(&cgroup.path, Path::new("/proc"), threads_max) else {
+        let procfs = Path::new("/proc");
+        let Some(mut reading) = cgroups::read_cpu(&cgroup.path, procfs, threads_max) else {
             return;
         };
         if reading.threads.len() == threads_max {
             self.record(AgentLimit::Threads, pod);
+        } else if let Some(access) = &pod.access
+            && !access.probe_timeout.is_zero()
+        {
+            cgroups::exclude_probes(&mut reading, &cgroup.path, procfs, access.probe_timeout);
         }
 
         match self.cpu_meters.entry(cgroup.id) {

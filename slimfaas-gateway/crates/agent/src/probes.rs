@@ -1,0 +1,180 @@
+//! Leaves exec probes out of the CPU time of a pod. Pure.
+//!
+//! `celery inspect ping` starts an interpreter every ten seconds, which takes more CPU time than a
+//! busy pod needs. The cgroup cannot tell that time from the program's. But the container runtime
+//! is the parent of a probe, so no process of the pod inherits the probe's time when it ends.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crate::commands::may_be_probe;
+
+/// The unit of the times in `/proc/PID/stat`, in milliseconds (`USER_HZ` is 100).
+const CLOCK_TICK_MILLIS: u64 = 10;
+
+/// The bit of signal 17 in a set of signals.
+const SIGCHLD_MASK: u64 = 1 << 16;
+
+/// The fields of `/proc/PID/stat` that tell a program from a probe.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ProcessStat {
+    id: u32,
+    parent: u32,
+    /// The CPU time of the process, and of the children that it has waited for.
+    used: Duration,
+    /// Time from the boot of the node to the start of the process.
+    started_at: Duration,
+    /// The process ignores `SIGCHLD`, so the time of its children is lost when they end.
+    ignores_children: bool,
+}
+
+impl ProcessStat {
+    /// Parses the fields 1, 4, 14 to 17, 22 and 33 of `proc_pid_stat(5)`.
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        // The name of the command, in parentheses, may contain any character.
+        let (id, rest) = text.split_once(" (")?;
+        let (_name, rest) = rest.rsplit_once(") ")?;
+        let fields: Vec<&str> = rest.split(' ').collect();
+        let field = |number: usize| fields.get(number - 3).copied();
+        let time = |number: usize| {
+            let ticks: u64 = field(number)?.parse().ok()?;
+            Some(Duration::from_millis(
+                ticks.saturating_mul(CLOCK_TICK_MILLIS),
+            ))
+        };
+
+        Some(Self {
+            id: id.parse().ok()?,
+            parent: field(4)?.parse().ok()?,
+            used: (14..=17).map(time).sum::<Option<Duration>>()?,
+            started_at: time(22)?,
+            ignores_children: field(33)?.parse::<u64>().ok()? & SIGCHLD_MASK != 0,
+        })
+    }
+}
+
+/// The processes of one pod, without and with its probes.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct PodProcesses {
+    /// The CPU time of all processes other than probes.
+    pub(crate) used_by_programs: Duration,
+    /// The IDs of the probes and of their descendants.
+    pub(crate) probes: BTreeSet<u32>,
+}
+
+impl PodProcesses {
+    /// Sorts the processes of a pod's `containers`, `uptime` after the boot of the node. Returns
+    /// `None` if they do not account for the time of the programs.
+    pub(crate) fn sort(
+        containers: &[Vec<ProcessStat>],
+        probe_timeout: Duration,
+        uptime: Duration,
+    ) -> Option<Self> {
+        let processes = || containers.iter().flatten();
+        let ids: BTreeSet<u32> = processes().map(|process| process.id).collect();
+        if ids.is_empty() || processes().any(|process| process.ignores_children) {
+            return None;
+        }
+
+        let mut pending = Vec::new();
+        for container in containers {
+            let main = container.iter().min_by_key(|process| process.started_at);
+            for process in container {
+                let is_command = Some(process) != main && !ids.contains(&process.parent);
+                if is_command && may_be_probe(process.started_at, probe_timeout, uptime) {
+                    pending.push(process.id);
+                }
+            }
+        }
+
+        let mut children = BTreeMap::<u32, Vec<u32>>::new();
+        for process in processes() {
+            children.entry(process.parent).or_default().push(process.id);
+        }
+        let mut probes = BTreeSet::new();
+        while let Some(id) = pending.pop() {
+            probes.insert(id);
+            pending.extend(children.remove(&id).unwrap_or_default());
+        }
+
+        let programs = processes().filter(|process| !probes.contains(&process.id));
+        Some(Self {
+            used_by_programs: programs.map(|process| process.used).sum(),
+            probes,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The container runtime.
+    const SHIM: u32 = 1;
+    const UPTIME: Duration = Duration::from_secs(1000);
+
+    /// Returns a process that has used one second of CPU time.
+    fn process(id: u32, parent: u32, age_secs: u64) -> ProcessStat {
+        ProcessStat {
+            id,
+            parent,
+            used: Duration::from_secs(1),
+            started_at: UPTIME - Duration::from_secs(age_secs),
+            ignores_children: false,
+        }
+    }
+
+    #[track_caller]
+    fn check(containers: &[Vec<ProcessStat>], expected_probes: &[u32]) {
+        let sorted = PodProcesses::sort(containers, Duration::from_secs(10), UPTIME).unwrap();
+        assert_eq!(Vec::from_iter(sorted.probes), expected_probes);
+
+        let programs = containers.iter().flatten().count() - expected_probes.len();
+        assert_eq!(sorted.used_by_programs.as_secs(), programs as u64);
+    }
+
+    #[test]
+    fn a_probe_is_a_young_child_of_the_runtime_beside_the_main_process() {
+        let main = process(10, SHIM, 500);
+
+        // A shell that runs `celery inspect ping`, beside a new child of the worker.
+        let ping = [process(20, SHIM, 3), process(21, 20, 3)];
+        check(
+            &[vec![main, process(11, 10, 1), ping[0], ping[1]]],
+            &[20, 21],
+        );
+
+        // A command of `kubectl exec` that has outlasted every probe.
+        check(
+            &[vec![main, process(20, SHIM, 13), process(21, 20, 1)]],
+            &[],
+        );
+
+        // A sidecar that has just been restarted.
+        check(&[vec![main], vec![process(30, SHIM, 1)]], &[]);
+
+        // With `shareProcessNamespace`, the pause container adopts orphans.
+        check(
+            &[vec![process(9, SHIM, 501)], vec![main, process(12, 9, 1)]],
+            &[],
+        );
+    }
+
+    #[test]
+    fn parses_a_process_with_any_name() {
+        let text = "42 (a) S 9 (b) R 7 42 42 0 -1 4194304 95 0 0 0 100 20 3 4 20 0 1 0 5000 27 0 0 0 0 0 0 0 0 0 65536 0\n";
+        let expected = ProcessStat {
+            id: 42,
+            parent: 7,
+            used: Duration::from_millis(1270),
+            started_at: Duration::from_secs(50),
+            ignores_children: true,
+        };
+        assert_eq!(ProcessStat::parse(text), Some(expected));
+        assert_eq!(ProcessStat::parse("42 (a) R 7"), None);
+        assert_eq!(
+            PodProcesses::sort(&[vec![expected]], Duration::MAX, UPTIME),
+            None
+        );
+    }
+}

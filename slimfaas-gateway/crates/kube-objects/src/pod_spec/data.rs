@@ -2,8 +2,9 @@
 //!
 //! This is a heuristic over the manifest: it sees neither images, nor ConfigMaps, nor memory. A
 //! false alarm costs an annotation and a miss costs data, so doubt counts as evidence. There are
-//! two exceptions: a setting that is named like scratch space is no sign, and a configured database
-//! server stands in for a program's embedded database.
+//! three exceptions: a setting that is named like scratch space is no sign, a configured database
+//! server stands in for a program's embedded database, and a pod with a claim has declared where
+//! its data is.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -89,12 +90,18 @@ pub fn read(pod: &PodSpec) -> PodData {
         return PodData::Lost(DataLoss::TooManyVolumes);
     }
 
+    let suspects = if claims(pod).is_empty() {
+        SuspectVolumes::All
+    } else {
+        SuspectVolumes::OfDatabases
+    };
+
     let mut data = PodData::Unknown;
     for container in serving::running_containers(pod) {
         let line = program::command_line(container);
         let files = ContainerFiles::new(pod, container, &line);
 
-        if let Some(loss) = files.loss() {
+        if let Some(loss) = files.loss(suspects) {
             return PodData::Lost(loss);
         }
 
@@ -105,6 +112,14 @@ pub fn read(pod: &PodSpec) -> PodData {
         }
     }
     data
+}
+
+/// The volumes whose names and paths may be a sign of data.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SuspectVolumes {
+    All,
+    /// Only those in the data directory of a recognized database.
+    OfDatabases,
 }
 
 /// A volume claim to which a pod can write.
@@ -388,12 +403,15 @@ impl<'a> ContainerFiles<'a> {
         }
     }
 
-    fn loss(&self) -> Option<DataLoss> {
+    fn loss(&self, suspects: SuspectVolumes) -> Option<DataLoss> {
         let mut programs = self.programs.iter();
         match programs.find_map(|(name, storage)| self.loss_by_program(name, *storage)) {
+            None => self
+                .loss_by_volume(suspects)
+                .or_else(|| self.loss_by_setting()),
             // A volume or a setting shows more precisely where a claim is missing.
-            vague @ (None | Some(DataLoss::NoVolume(_) | DataLoss::VolumeElsewhere(_))) => self
-                .loss_by_volume()
+            vague @ Some(DataLoss::NoVolume(_) | DataLoss::VolumeElsewhere(_)) => self
+                .loss_by_volume(SuspectVolumes::All)
                 .or_else(|| self.loss_by_setting())
                 .or(vague),
             loss => loss,
@@ -428,8 +446,12 @@ impl<'a> ContainerFiles<'a> {
         })
     }
 
-    fn loss_by_volume(&self) -> Option<DataLoss> {
+    fn loss_by_volume(&self, suspects: SuspectVolumes) -> Option<DataLoss> {
         self.mounts.iter().find_map(|(mount, durability)| {
+            if suspects == SuspectVolumes::OfDatabases && !self.is_in_database(&mount.mount_path) {
+                return None;
+            }
+
             let volume = excerpt(&mount.name);
             let path = excerpt(&mount.mount_path);
             match durability {
@@ -441,6 +463,20 @@ impl<'a> ContainerFiles<'a> {
                 }
                 _ => None,
             }
+        })
+    }
+
+    /// Returns whether a recognized database may keep its data at `path`.
+    fn is_in_database(&self, path: &str) -> bool {
+        self.programs.iter().any(|(_, storage)| match *storage {
+            ProgramStorage::Directories(directories)
+            | ProgramStorage::Embedded { directories, .. }
+                if !directories.is_empty() =>
+            {
+                is_below_any(path, directories)
+            }
+            // Its directory is not known.
+            _ => true,
         })
     }
 

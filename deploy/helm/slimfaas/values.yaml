@@ -31,15 +31,10 @@ policy:
   enabled: false
   # Such as {environment: preview}. Only a dry run may leave this empty, which selects all namespaces.
   matchLabels: {}
-  # The rest are defaults, which the annotations of a Namespace override.
-  # SlimFaas/DryRun: changes nothing, and `slimfaas report` shows what sleep would save.
+  # Changes nothing, and `slimfaas report` shows what sleep would save. A Namespace's SlimFaas/DryRun overrides it.
   dryRun: false
-  # SlimFaas/TimeoutSecondBeforeSetReplicasMin, such as 30m.
-  timeout: ""
-  # SlimFaas/Schedule, as a string of JSON.
-  schedule: ""
-  # SlimFaas/NoWake: the monitors, such as "Path:/health, Caller:monitoring/*".
-  noWake: ""
+  # Defaults for any other annotation of a Namespace, such as {SlimFaas/TimeoutSecondBeforeSetReplicasMin: 30m}.
+  annotations: {}
 
 # A namespace that leaves during sleep gets its replicas back, so the gateway may add replicas where nothing has opted in. These
 # are the most that it may give a workload there (docs/operations/security.md#the-gateways-token). 0 forbids it.

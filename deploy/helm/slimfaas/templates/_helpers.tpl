@@ -44,10 +44,14 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- $_ := set $labels $key (toString $value) }}
 {{- end }}
 {{- $annotations := dict }}
-{{- range $key, $name := dict "dryRun" "DryRun" "timeout" "TimeoutSecondBeforeSetReplicasMin" "schedule" "Schedule" "noWake" "NoWake" }}
-{{- with get $policy $key }}
-{{- $_ := set $annotations (print "SlimFaas/" $name) (toString .) }}
+{{- range $key, $value := $policy.annotations }}
+{{- $_ := set $annotations $key (kindIs "map" $value | ternary (toJson $value) (toString $value)) }}
 {{- end }}
+{{- if hasKey $annotations "SlimFaas/DryRun" }}
+{{- fail "policy.annotations must not have SlimFaas/DryRun: set policy.dryRun, which the API server enforces too" }}
+{{- end }}
+{{- if $policy.dryRun }}
+{{- $_ := set $annotations "SlimFaas/DryRun" "true" }}
 {{- end }}
 {{- $system := list "kube-*" "*-system" "openshift" "openshift-*" "gke-*" "slimfaas-test-*" }}
 {{- $except := concat $system (list .Release.Namespace .Values.agent.namespace) }}

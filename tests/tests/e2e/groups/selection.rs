@@ -16,7 +16,8 @@ pub(super) fn a_label_is_enough_to_sleep(scenario: &Application<'_>) -> Result<(
     let release = LabelledRelease::of(&gateway);
     let values = format!(
         "{},persistence.enabled=false,\
-         policy.enabled=true,policy.matchLabels.{label},policy.timeout={}",
+         policy.enabled=true,policy.matchLabels.{label},\
+         policy.annotations.SlimFaas/TimeoutSecondBeforeSetReplicasMin={}",
         release.values(),
         IDLE.as_secs()
     );

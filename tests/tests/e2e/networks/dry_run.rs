@@ -44,7 +44,7 @@ fn a_dry_run_closes_nothing_and_predicts_what_the_policy_stops() -> Result<()> {
 
     upgrade(
         &testbed,
-        "policy.enabled=true,policy.dryRun=true,policy.timeout=5",
+        "policy.enabled=true,policy.dryRun=true,policy.annotations.SlimFaas/TimeoutSecondBeforeSetReplicasMin=5",
     )?;
     let expected = BTreeSet::from(SLEEPERS);
     wait("the report predicts a sleep", TIMEOUT, || {

@@ -921,14 +921,20 @@ fn a_cluster_wide_gateway_rejects_service_urls() {
 
 #[test]
 fn rejects_a_policy_with_an_invalid_default() {
-    for (no_wake, is_valid) in [("Path:/health", true), ("/health", false)] {
+    for (key, value, is_valid) in [
+        ("SlimFaas/NoWake", "Path:/health", true),
+        ("SlimFaas/SafeToStop", "true", true),
+        ("SlimFaas/NoWake", "/health", false),
+        ("SlimFaas/DefaultVisibility", "Public", false),
+        ("SlimFaas/Group", "shop", false),
+    ] {
         let policy = serde_json::json!({
             "matchLabels": {}, "except": [], "joins": {"key": "served", "value": "yes"},
-            "annotations": {"SlimFaas/NoWake": no_wake, "SlimFaas/DryRun": "true"},
+            "annotations": {key: value, "SlimFaas/DryRun": "true"},
         });
 
         let loaded = load(vars(&[("SlimFaas__NamespacePolicy", &policy.to_string())]));
 
-        assert_eq!(loaded.is_ok(), is_valid, "{no_wake}");
+        assert_eq!(loaded.is_ok(), is_valid, "{key}: {value}");
     }
 }

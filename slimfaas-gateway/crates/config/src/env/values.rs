@@ -459,10 +459,18 @@ pub(super) fn namespace_label(text: &str) -> Result<NamespaceLabel, OptionError>
 pub(super) fn namespace_policy(text: &str) -> Result<NamespacePolicy, OptionError> {
     let policy: NamespacePolicy = serde_json::from_str(text).map_err(OptionError::Policy)?;
 
-    let mut of_member = policy.annotations.clone();
-    of_member.insert(annotations::GROUP.to_owned(), "any".to_owned());
-    let (_, problems) = annotations::parse(&of_member);
-    match problems.into_iter().next() {
+    let mut of_namespace = policy.annotations.clone();
+    if of_namespace
+        .insert(annotations::GROUP.to_owned(), "any".to_owned())
+        .is_some()
+    {
+        let problem = Problem::new(annotations::GROUP, "is always the name of the namespace");
+        return Err(OptionError::PolicyDefault(problem));
+    }
+
+    let misplaced = annotations::NamespaceAnnotations::problems(&of_namespace);
+    let (_, invalid) = annotations::parse(&of_namespace);
+    match misplaced.into_iter().chain(invalid).next() {
         Some(problem) => Err(OptionError::PolicyDefault(problem)),
         None => Ok(policy),
     }

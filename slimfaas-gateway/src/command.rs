@@ -9,7 +9,7 @@ mod store;
 
 use std::ffi::OsString;
 
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use slimfaas_cli::exit::{CliFailure, EXIT_NOT_STARTED};
 use slimfaas_cli::{ClientCommand, block_on, control_runtime};
 use slimfaas_local::child;
@@ -18,10 +18,10 @@ use self::example::{ExampleFunctionArguments, ExampleJobArguments};
 use self::local::LocalCommand;
 use self::store::StoreCommand;
 
-/// Scales Kubernetes workloads and local processes to zero, and starts them on the HTTP call that
-/// needs them.
+/// Puts idle Kubernetes workloads to sleep, and wakes them on the next request.
 ///
-/// Try it: `slimfaas local run -- python3 -m http.server --bind 127.0.0.1 {port}`, then
+/// On a cluster, begin with `slimfaas status`. To try it on this machine, run
+/// `slimfaas local run -- python3 -m http.server --bind 127.0.0.1 {port}`, and then
 /// `curl localhost:30021/function/app/`.
 #[derive(Parser)]
 #[command(name = "slimfaas", version)]
@@ -33,8 +33,9 @@ struct GatewayCli {
 
 #[derive(Subcommand)]
 enum GatewayCommand {
-    /// Serve the functions of a cluster; options are environment variables
-    /// (docs/reference/configuration.md).
+    /// Serve the functions of a cluster.
+    ///
+    /// Its options are environment variables (docs/reference/configuration.md).
     Gateway,
     /// Serve functions that run as local processes.
     #[command(subcommand)]
@@ -66,7 +67,11 @@ enum GatewayCommand {
 
 /// Executes the command in the process's arguments.
 pub(super) fn run() -> Result<(), CliFailure> {
-    match GatewayCli::parse().command {
+    let matches = slimfaas_cli::help::group_by_task(GatewayCli::command()).get_matches();
+    let GatewayCli { command } =
+        GatewayCli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+
+    match command {
         GatewayCommand::Gateway => gateway::run(control_runtime()?),
         GatewayCommand::Local(command) => local::run(command),
         GatewayCommand::Client(command) => command.run(GatewayCli::command, project::find_gateway),
@@ -92,5 +97,23 @@ mod tests {
     #[test]
     fn the_arguments_are_consistent() {
         GatewayCli::command().debug_assert();
+    }
+
+    #[test]
+    fn the_help_lists_each_command_under_one_task() {
+        let syntax = GatewayCli::command();
+        let help = slimfaas_cli::help::group_by_task(syntax.clone())
+            .render_help()
+            .to_string();
+
+        for command in syntax.get_subcommands() {
+            let name = command.get_name();
+            let rows = help.matches(&format!("\n  {name} ")).count();
+            assert_eq!(
+                rows,
+                usize::from(!command.is_hide_set()),
+                "{name} in {help}"
+            );
+        }
     }
 }

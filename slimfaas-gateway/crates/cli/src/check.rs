@@ -9,6 +9,7 @@ use anyhow::{Context, Result, ensure};
 use clap::Args;
 use serde_json::json;
 use slimfaas_config::plural::counted;
+use slimfaas_model::scaling::group::SleepAbility;
 
 use crate::connection::ClusterOptions;
 use crate::manifests::{
@@ -27,18 +28,12 @@ Examples:
 /// Files that mark a directory whose manifests must be rendered first.
 const TEMPLATE_MARKERS: [&str; 3] = ["Chart.yaml", "kustomization.yaml", "kustomization.yml"];
 
-const PREVIEW_LEGEND: &str = "\
-Only volume claims are kept. Memory and all other files are reset.
-At run time, a member also stays up until the members that call it have stopped.
-A member that uses more than 0.1 CPU delays the stop for up to an hour. A job that mostly
-waits gets SIGTERM, at which some workers, such as Sidekiq, abort it.";
+/// The last line of a preview.
+const PREVIEW_LINK: &str =
+    "A stop keeps only volume claims. docs/guides/groups.md describes stops and wakes.";
 
-/// The ways in which a wake differs from a start by hand.
-const WAKE_LEGEND: &str = "
-During a wake, a gateway accepts connections to these ports. A port check such as `nc -z`
-succeeds early, so order starts with SlimFaas/DependsOn. The application sees the gateway's
-address, so its own rules by client address do not hold.
-";
+/// Maximum number of workloads that the verdict on a group names.
+const VERDICT_NAMES_MAX: usize = 4;
 
 const STANDARD_INPUT: &str = "-";
 
@@ -110,9 +105,14 @@ pub(super) async fn run(arguments: CheckArguments) -> Result<()> {
     } else {
         json!(report.findings)
     };
+    let failure_count = if arguments.strict {
+        count_findings(&report, Severity::Error) + count_findings(&report, Severity::Warning)
+    } else {
+        count_findings(&report, Severity::Error)
+    };
     arguments
         .output
-        .print(&value, || describe_report(&report))?;
+        .print(&value, || describe_report(&report, failure_count))?;
 
     if checks_cluster {
         ensure!(
@@ -121,11 +121,6 @@ pub(super) async fn run(arguments: CheckArguments) -> Result<()> {
              that), install a gateway, or ask for permission to list StatefulSets"
         );
     }
-    let failure_count = if arguments.strict {
-        count_findings(&report, Severity::Error) + count_findings(&report, Severity::Warning)
-    } else {
-        count_findings(&report, Severity::Error)
-    };
     ensure!(failure_count == 0, "the check has failed");
     Ok(())
 }
@@ -303,12 +298,22 @@ fn count_findings(report: &CheckReport, severity: Severity) -> usize {
         .len()
 }
 
-fn describe_report(report: &CheckReport) -> String {
+/// Gives the verdicts first, then the findings, and last the details of each group.
+fn describe_report(report: &CheckReport, failure_count: usize) -> String {
     let mut text = String::new();
     for group in &report.groups {
-        text += &describe_group(group, &report.findings);
+        wrap(&describe_verdict(group), "", &mut text);
     }
+    let outcome = if failure_count == 0 {
+        "Passed"
+    } else {
+        "Failed"
+    };
+    text += &format!("{outcome}: {}.\n\n", describe_totals(report));
 
+    for group in &report.groups {
+        text += &describe_obstacles(group, &report.findings);
+    }
     let mut findings = MergedFindings::default();
     for finding in &report.findings {
         let mut obstacles = report.groups.iter().flat_map(|group| &group.stays_up);
@@ -318,7 +323,13 @@ fn describe_report(report: &CheckReport) -> String {
     }
     text += &findings.describe("");
 
-    format!("{text}{}\n", describe_totals(report))
+    for group in &report.groups {
+        text += &describe_sleep(group);
+    }
+    if report.groups.iter().any(|group| !group.sleeps.is_empty()) {
+        text += PREVIEW_LINK;
+    }
+    format!("{}\n", text.trim_end())
 }
 
 fn describe_totals(report: &CheckReport) -> String {
@@ -339,32 +350,61 @@ fn describe_totals(report: &CheckReport) -> String {
     totals.join(", ")
 }
 
-fn describe_group(group: &GroupPreview, findings: &[Finding]) -> String {
-    let verdict = match (group.sleeps.is_empty(), group.stays_up.is_empty()) {
-        (true, _) => "does not sleep",
-        (false, true) => &format!("sleeps as a whole, {}", group.ability),
-        (false, false) => &format!("sleeps in part, {}", group.ability),
-    };
-    let mut text = format!("The group {} {verdict}.\n\n", printable(&group.group));
+fn describe_verdict(group: &GroupPreview) -> String {
+    let name = printable(&group.group);
+    let sleeping = group.sleeps.len();
+    if sleeping == 0 {
+        return format!("The group {name} would not sleep.");
+    }
 
+    let total = counted(sleeping + group.stays_up.len(), "workload");
+    let mut verdict = format!("{sleeping} of {total} in the group {name} would sleep");
+    if group.ability == SleepAbility::Scheduled {
+        verdict += ", but only by schedule and by hand";
+    }
+
+    let titles = group.stays_up.iter().map(|obstacle| &obstacle.object);
+    let names: Vec<_> = titles
+        .filter_map(|title| title.rsplit(['/', ' ']).next())
+        .collect();
+    match &names[..] {
+        [] => format!("{verdict}."),
+        [name] => format!("{verdict}. {} stays up.", printable(name)),
+        _ if names.len() > VERDICT_NAMES_MAX => format!("{verdict}. The others stay up."),
+        [others @ .., last] => {
+            let others = others.join(", ");
+            format!(
+                "{verdict}. {} and {} stay up.",
+                printable(&others),
+                printable(last)
+            )
+        }
+    }
+}
+
+fn describe_sleep(group: &GroupPreview) -> String {
+    let mut text = String::new();
     if !group.sleeps.is_empty() {
         let titles = ["STEP", "STOPS", "GRACE PERIOD", "WAKES WITH", "KEEPS"];
         text += &table(titles, group.sleeps.iter().map(member_row));
-        text += &format!("\n{PREVIEW_LEGEND}\n\n{}\n", describe_wakes(group));
+        text += &format!("\n{}\n", describe_wakes(group));
     }
     if !group.cron_jobs.is_empty() {
         let rows = group.cron_jobs.iter().map(cron_job_row);
         text += &table(["CRONJOB", "DURING SLEEP"], rows);
         text += "\n";
     }
+    text
+}
 
+fn describe_obstacles(group: &GroupPreview, findings: &[Finding]) -> String {
     let mut obstacles = MergedFindings::default();
     for obstacle in &group.stays_up {
         let finding = findings.iter().find(|finding| is_same(finding, obstacle));
         let severity = finding.map_or(Severity::Note, |finding| finding.severity);
         obstacles.add(severity, &obstacle.object, &obstacle.reason);
     }
-    text + &obstacles.describe(" stays up")
+    obstacles.describe(" stays up")
 }
 
 fn cron_job_row((name, fate): (&String, &CronJobFate)) -> [String; 2] {
@@ -401,11 +441,11 @@ fn describe_wakes(group: &GroupPreview) -> String {
         let ports: Vec<String> = ports.iter().map(u16::to_string).collect();
         [service.clone(), ports.join(", ")]
     });
-    table(["WOKEN BY SERVICE", "PORTS"], rows) + WAKE_LEGEND
+    table(["WOKEN BY SERVICE", "PORTS"], rows)
 }
 
 fn is_same(finding: &Finding, obstacle: &SleepObstacle) -> bool {
-    finding.object == obstacle.object && finding.message == obstacle.reason
+    finding.object == obstacle.object && finding.message.ends_with(&obstacle.reason)
 }
 
 fn severity_label(severity: Severity) -> &'static str {

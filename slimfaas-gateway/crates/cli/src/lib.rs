@@ -18,6 +18,7 @@ mod cluster;
 mod cluster_test;
 pub mod connection;
 pub mod exit;
+pub mod help;
 #[cfg(feature = "kubernetes")]
 mod manifests;
 pub mod output;
@@ -75,7 +76,7 @@ pub enum ClientCommand {
     /// The exit code is 0 if every subscriber received the event, and 1 otherwise. Try it:
     /// `slimfaas publish com.example.report.due --source /nightly --data '{"day":"monday"}'`
     Publish(Box<PublishArguments>),
-    /// Start all sleeping workloads and resume their CronJobs, even if no gateway runs.
+    /// Start all sleeping workloads and CronJobs, even if no gateway runs.
     ///
     /// The gateways put nothing to sleep afterwards. Helm runs this before an uninstall.
     #[cfg(feature = "kubernetes")]

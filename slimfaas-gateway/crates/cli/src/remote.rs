@@ -37,7 +37,7 @@ pub(super) struct Remote<T: Args> {
 pub(super) enum RemoteCommand {
     /// List the groups and functions, each with its state and the reason for it.
     Status(Remote<NoArguments>),
-    /// Show what each group has saved, or would save in a dry run, and what keeps it awake.
+    /// Show what sleep saves, or would save in a dry run, and what is in the way.
     ///
     /// Try it: `slimfaas report --period 7d --cpu-price 0.03 --memory-price 0.004`
     Report(Remote<ReportArguments>),

@@ -346,7 +346,11 @@ impl Manifests {
         let function = self.function(AgentSupport::Available);
         assert_eq!(function.plan.conflicts, expected.as_slice());
 
-        let message = expected.map(|conflict| conflict.to_problem().to_string());
+        // The owner of a member may have set no annotation that the finding could name.
+        let message = expected.map(|conflict| match conflict.prevented_stop() {
+            Some(_) if function.spec.group.is_some() => conflict.to_problem().message,
+            _ => conflict.to_problem().to_string(),
+        });
         let mut findings = self.findings();
         // All manifests have a Service, whatever their features.
         findings.retain(|finding| !finding.contains("refuses connections while"));

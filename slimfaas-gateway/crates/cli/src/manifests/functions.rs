@@ -272,7 +272,7 @@ impl<'a> SimulatedGateway<'a> {
         for conflict in &function.plan.conflicts {
             let finding = match conflict {
                 _ if sleeps_by_schedule && function.plan.only_limits_ability(conflict) => {
-                    Finding::new(Severity::Note, object, conflict.to_problem())
+                    Finding::new(Severity::Note, object, conflict.to_problem().message)
                 }
                 Conflict::NoService | Conflict::GroupUnreachable => self
                     .inventory
@@ -284,6 +284,10 @@ impl<'a> SimulatedGateway<'a> {
                          that it may stop with SlimFaas/SafeToStop: \"true\" on the workload"
                     );
                     Finding::error(object, message)
+                }
+                // A group sleeps as far as it can, and its owner may have set no such annotation.
+                _ if function.spec.group.is_some() && conflict.prevented_stop().is_some() => {
+                    Finding::warning(object, conflict.to_problem().message)
                 }
                 Conflict::Operated(_)
                 | Conflict::CalledByApiServer(_)

@@ -9,7 +9,7 @@ use slimfaas_config::annotations;
 use slimfaas_kube_objects::pod::{PodFacts, Stage};
 use slimfaas_kube_objects::pod_spec::data;
 use slimfaas_kube_objects::workload::Workload;
-use slimfaas_model::plan::{CLAIM_RISK_ADVICE, ClaimRisk, Conflict, PodDrain};
+use slimfaas_model::plan::{CLAIM_RISK_ADVICE, ClaimRisk, PodDrain, PreventedStop};
 use slimfaas_model::scaling::group::{DEFAULT_GRACE_PERIOD, SleepAbility};
 use slimfaas_model::time::cron_job::CronJobTiming;
 use slimfaas_registry::decision::Reason;
@@ -295,23 +295,15 @@ fn is_member(function: &Function, object: &Value) -> bool {
 
 fn describe_obstacle(member: &Function, reason: &Reason) -> String {
     let mut conflicts = member.plan.conflicts.iter();
-    match (conflicts.find(|conflict| is_harm(conflict)), reason) {
-        (Some(conflict), _) => conflict.to_problem().to_string(),
+    let harm = conflicts.find(|conflict| conflict.prevented_stop() == Some(PreventedStop::Any));
+    match (harm, reason) {
+        (Some(conflict), _) => conflict.to_string(),
         (None, Reason::Autoscaler(autoscaler)) if autoscaler.is_keda => {
             "KEDA sets its replicas; the chart's value operators={keda} pauses KEDA during sleep"
                 .to_owned()
         }
         (None, _) => because(reason, &member.spec),
     }
-}
-
-/// Returns whether a conflict keeps its member up even during `Off`.
-fn is_harm(conflict: &Conflict) -> bool {
-    conflict.annotation() == annotations::SAFE_TO_STOP
-        || matches!(
-            conflict,
-            Conflict::Operated(_) | Conflict::OversizedObject(_)
-        )
 }
 
 fn replicas_after_wake(member: &Function) -> u32 {

@@ -433,7 +433,6 @@ fn prints_no_policy_for_one_that_selects_the_gateways() {
 
 #[test]
 fn names_what_stays_up_while_the_rest_sleeps() {
-    let error = Some(Severity::Error);
     let warning = Some(Severity::Warning);
     let plain = || deployment("a", "serve");
     let owners = json!([{"kind": "Kafka", "name": "events", "controller": true}]);
@@ -443,9 +442,13 @@ fn names_what_stays_up_while_the_rest_sleeps() {
 
     for (object, reason, severity) in [
         (quorum(), "may be a cluster", warning),
-        (database("Delete"), "whenScaled", error),
-        (deployment("a", "postgres"), "runs postgres", error),
-        (workload("StatefulSet", "a", "serve"), "StatefulSet", error),
+        (database("Delete"), "whenScaled", warning),
+        (deployment("a", "postgres"), "runs postgres", warning),
+        (
+            workload("StatefulSet", "a", "serve"),
+            "StatefulSet",
+            warning,
+        ),
         (
             annotated(operated, "SafeToStop", "true"),
             "Kafka events",
@@ -1271,11 +1274,11 @@ fn a_member_that_never_stops_does_not_limit_its_group() {
 }
 
 #[test]
-fn a_limit_is_no_error_in_a_group_that_its_schedule_stops() {
+fn a_limit_is_only_a_note_in_a_group_that_its_schedule_stops() {
     for (mode, severity) in [
         ("Off", Severity::Note),
         ("OnClick", Severity::Note),
-        ("Awake", Severity::Error),
+        ("Awake", Severity::Warning),
     ] {
         let schedule = json!({"TimeZoneID": "UTC", "Periods": [{"Mode": mode}]}).to_string();
         let report = as_group(vec![
@@ -1372,11 +1375,10 @@ fn a_function_of_several_named_pods_needs_consent_unless_load_adds_them() {
 #[test]
 fn a_claim_that_two_pods_could_write_is_named_and_stays_up_after_an_undone_stop() {
     let warning = Some(Severity::Warning);
-    let error = Some(Severity::Error);
 
     for (kind, mode, consent, stop_undone, expected) in [
         ("Deployment", "ReadWriteOnce", "false", false, warning),
-        ("Deployment", "ReadWriteOnce", "false", true, error),
+        ("Deployment", "ReadWriteOnce", "false", true, warning),
         ("Deployment", "ReadWriteOnce", "true", true, None),
         ("Deployment", "ReadWriteOncePod", "false", true, None),
         ("Deployment", "ReadWriteMany", "false", true, None),
@@ -1407,7 +1409,8 @@ fn a_claim_that_two_pods_could_write_is_named_and_stays_up_after_an_undone_stop(
             expected,
             "{kind} {mode}"
         );
-        assert_eq!(report.groups[0].sleeps.is_empty(), expected == error);
+        let stays_up = stop_undone && expected.is_some();
+        assert_eq!(report.groups[0].sleeps.is_empty(), stays_up);
     }
 }
 

@@ -311,7 +311,8 @@ pr-3    Awake    0/0     1.5 h       nothing             Why.
 pr-1    Asleep   0/0     1.5 h       0.25 CPU, 1.0 GiB   Why.
 pr-2    Asleep   0/0     1.5 h       0.5 CPU, 2.0 GiB    Why.
 
-Total: 2 of 3 asleep, with 0.75 CPU, 3.0 GiB released. `slimfaas report` has the history.
+2 of 3 asleep, which frees 0.75 CPU, 3.0 GiB.
+`slimfaas report` has the history.
 ";
         assert_eq!(group_table(groups), expected);
     }

@@ -13,6 +13,9 @@ use crate::remote::overview::{format_requests, group_name};
 const NO_GROUPS: &str = "There are no groups yet. A dry run shows what namespaces would save: \
                          see docs/guides/report.md.\n";
 
+const NO_REQUESTS: &str =
+    "No pod requests CPU or memory, so FREED is the share of the time asleep.\n";
+
 const UNCALLED: &str = "Nobody has called these groups. They may be unused, or be controllers \
     that must not sleep; opt those out with the label slimfaas.io/served-by=none.";
 
@@ -54,6 +57,11 @@ fn summary(report: &ReportOutput) -> String {
         .iter()
         .any(|group| group.mode.is_dry() && group.was_called);
 
+    let deleted = report.savings.removed.count;
+    if requested_cpus + requested_gib == 0.0 && deleted == 0 && (has_real || has_dry) {
+        return NO_REQUESTS.to_owned();
+    }
+
     let mut text = String::new();
     for (is_present, begin, freed) in [
         (has_real, "Sleep frees", &totals.released),
@@ -72,7 +80,6 @@ fn summary(report: &ReportOutput) -> String {
         }
     }
 
-    let deleted = report.savings.removed.count;
     if has_real || deleted > 0 {
         wrap(&describe_past(&totals.released, deleted), "", &mut text);
     }

@@ -11,7 +11,7 @@ use super::{Dashboard, MANIFEST, chromium, open};
 
 /// Each page with its panel, and a text that appears once it is complete.
 const PAGES: &[(&str, &str)] = &[
-    ("groups", "Saved in 7 days"),
+    ("groups", "Still requested"),
     ("groups/default/intranet", "Members"),
     ("functions", "catalog"),
     ("functions/default/catalog", "What happened"),

@@ -52,10 +52,10 @@ fn shows_wakes_and_stops_a_group() -> Result<()> {
     browser.see("tr.is-Awake", "intranet")?;
 
     let long_call = dashboard.gateway.keep_awake("wiki")?;
-    browser.see(".why", "to wiki")?;
+    browser.see(".why", "wiki is busy")?;
     browser.click("tr a span", "intranet")?;
     browser.click("aside a", "indexer")?;
-    browser.see("aside section", "to wiki")?;
+    browser.see("aside section", "wiki is busy")?;
 
     drop(long_call);
     browser.evaluate("history.back()")?;

@@ -56,7 +56,7 @@ fn commands_need_no_port_forward() -> Result<()> {
     })?;
     shows("wake orders --no-wait", true, "waking")?;
     fixture.wait_replicas("deployment", "orders", 1, TIMEOUT)?;
-    shows("why orders", true, "Scaled from 0 to 1")?;
+    shows("why orders --verbose", true, "Scaled from 0 to 1")?;
     shows("logs orders", true, "")?;
     shows("report -o json", true, r#""Nodes": ["#)?;
     shows("queue pause orders", true, "paused")?;

@@ -20,12 +20,14 @@ mod databases;
 mod dry_run;
 mod mesh;
 mod mornings;
+mod on_click;
 mod operators;
 mod overlaps;
 mod policies;
 mod probes;
 mod proxies;
 mod releases;
+mod savings;
 mod scaling;
 mod selection;
 mod self_service;
@@ -144,6 +146,7 @@ fn sleep_respects_work_and_consent() -> Result<()> {
             .copies(proxies::COMMANDS.len()),
         GroupScenario::new("work", work::a_job_of_five_timeouts_finishes_once)
             .copies(work::JOB_SYSTEMS.len()),
+        GroupScenario::new("exec-probe", work::an_exec_probe_is_no_work),
         GroupScenario::new("nohup", work::a_process_left_by_exec_finishes),
         GroupScenario::new("idle", work::idle_servers_delay_no_stop),
         GroupScenario::new("valkey", consent::a_valkey_cluster_stays_up),
@@ -151,9 +154,26 @@ fn sleep_respects_work_and_consent() -> Result<()> {
         GroupScenario::new("limited", abilities::schedules_work_without_a_relay)
             .copies(abilities::LIMITS.len()),
         GroupScenario::new("selection", selection::a_label_is_enough_to_sleep),
+        GroupScenario::new(
+            "savings",
+            savings::the_report_counts_what_a_limit_range_adds,
+        ),
         GroupScenario::new("tabs", tabs::only_the_button_wakes_the_group),
     ];
     scenario::run("work", &LONG_WAKE_TIMEOUT, &scenarios)
+}
+
+#[test]
+fn on_click_refuses_only_visitors() -> Result<()> {
+    let scenarios = [
+        GroupScenario::new(
+            "chain",
+            on_click::a_press_starts_the_namespaces_behind_a_preview,
+        ),
+        GroupScenario::new("migration", on_click::a_helm_upgrade_runs_its_migration),
+        GroupScenario::new("login", on_click::a_visitor_passes_a_login_check),
+    ];
+    scenario::run("on-click", &LONG_WAKE_TIMEOUT, &scenarios)
 }
 
 /// Beside the pods of other scenarios, these would fail their liveness probes at their first start.

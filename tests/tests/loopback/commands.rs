@@ -116,7 +116,11 @@ fn commands_show_the_preceding_action() -> Result<()> {
     shows("status", "shop   Awake")?;
 
     shows("sleep shop --timeout 60", "at an operator's request")?;
-    wait_for(&gateway, "why shop", "an operator asked it to sleep")?;
+    wait_for(
+        &gateway,
+        "why shop --verbose",
+        "an operator asked it to sleep",
+    )?;
     shows("status", "shop   Asleep")?;
 
     run(&gateway, "queue pause shop")?;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use slimfaas_tests::process::Scratch;
-use slimfaas_tests::wait::wait_until;
+use slimfaas_tests::wait::{eventually, wait_until};
 
 use super::client::{self, Connection};
 use super::commands::{run, wait_for};
@@ -159,6 +159,44 @@ fn why_names_the_path_of_a_poll_or_a_stream() -> Result<()> {
 
     drop(stream);
     wait_for(&gateway, "why web", ": GET /stream to web")
+}
+
+/// Polls `path` of a group with a short timeout, until the report has advice.
+fn poll_for_advice(path: &str) -> Result<String> {
+    let gateway = start(&[member("web", &timeout(3))])?;
+    eventually("the report has advice", LIMIT, || {
+        ensure!(gateway.get(format!("/function/web{path}"))?.status == 200);
+        let report: Value = serde_json::from_str(&run(&gateway, "report -ojson")?)?;
+        let remedy = &report["Groups"][0]["KeptAwakeBy"][0]["Remedy"];
+        Ok(remedy.as_str().map(str::to_owned))
+    })
+}
+
+#[test]
+fn the_advice_for_a_health_check_lets_the_group_sleep_and_other_paths_wake_it() -> Result<()> {
+    let advice = poll_for_advice("/health")?;
+    let entry = advice.split(' ').find(|word| word.starts_with("Path:"));
+    let no_wake = format!("SlimFaas/NoWake: '{}',", entry.context(advice.clone())?);
+
+    let gateway = start(&[member("web", &(timeout(3) + &no_wake))])?;
+    ensure!(call(&gateway, "web")? == 200);
+    wait_until("the monitor gets the announced answer", LIMIT, || {
+        Ok(gateway.get("/function/web/health")?.text() == "asleep\n")
+    })?;
+    let answer = send_call(&gateway, "web")?.answer()?.text();
+    ensure!(answer.starts_with("Hello you"), "{answer}");
+    Ok(())
+}
+
+/// With an entry in `SlimFaas/NoWake`, each caller of the API would get `200 asleep`.
+#[test]
+fn the_advice_for_a_polled_api_is_on_click() -> Result<()> {
+    let advice = poll_for_advice("/hello/orders")?;
+    ensure!(
+        advice.contains("OnClick") && !advice.contains("NoWake"),
+        "{advice}"
+    );
+    Ok(())
 }
 
 #[test]
@@ -318,21 +356,23 @@ fn commands_show_wake_and_stop_a_group() -> Result<()> {
     let kubernetes_only = r#"SlimFaas/SafeToStop: "true", SlimFaas/DrainSeconds: "60","#;
     let gateway = start(&[member("web", ""), member("worker", kubernetes_only)])?;
     wait_for(&gateway, "status", "shop.default   Asleep   0/2")?;
-    wait_for(&gateway, "status", "Total: 1 of 1 asleep")?;
+    wait_for(&gateway, "status", "1 of 1 asleep")?;
     ensure!(!run(&gateway, "status")?.contains("REQUESTS/S"));
-    wait_for(&gateway, "report --period 7d", "shop.default   Real")?;
+    wait_for(&gateway, "report --period 7d", "shop.default   nothing")?;
     ensure!(status(&gateway, "worker")?["Problems"].is_null());
 
     ensure!(run(&gateway, "wake shop")? == "group/shop is awake\n");
-    let why = run(&gateway, "why shop")?;
+    let short = run(&gateway, "why shop")?;
+    ensure!(short.lines().count() <= 6, "{short}");
+    let why = run(&gateway, "why shop --verbose")?;
     ensure!(why.contains("worker awake, 1/1 ready"), "{why}");
 
     // A sleep interrupts no call, and a wake withdraws it.
     let long_call = gateway.keep_awake("worker")?;
     ensure_fails(&gateway, "sleep shop --timeout 4", "worker is")?;
-    ensure!(run(&gateway, "why shop")?.contains("operator's"));
+    ensure!(run(&gateway, "why shop")?.contains("An operator has asked"));
     run(&gateway, "wake web")?;
-    ensure!(!run(&gateway, "why shop")?.contains("operator's"));
+    ensure!(!run(&gateway, "why shop")?.contains("An operator has asked"));
 
     drop(long_call);
     run(&gateway, "sleep web --timeout 60")?;
@@ -341,7 +381,7 @@ fn commands_show_wake_and_stop_a_group() -> Result<()> {
     // The request does not outlast the sleep.
     ensure!(call(&gateway, "web")? == 200);
     wait_for(&gateway, "status", "unless called")?;
-    ensure!(!run(&gateway, "why shop")?.contains("operator's"));
+    ensure!(!run(&gateway, "why shop")?.contains("An operator has asked"));
     Ok(())
 }
 
@@ -455,6 +495,14 @@ fn head(gateway: &Gateway, name: &str, headers: &str) -> Result<u16> {
     client::status_of(&browse(gateway, "HEAD", name, headers)?.head()?)
 }
 
+/// Returns whether the gateway takes a HEAD request with these headers for a press of the button.
+fn press(gateway: &Gateway, name: &str, headers: &str) -> Result<bool> {
+    let head = browse(gateway, "HEAD", name, headers)?.head()?;
+    // A proxy that asks a login service would take any 2xx for a login.
+    ensure!(client::status_of(&head)? == 503, "{head}");
+    Ok(head.contains("slimfaas-state: starting"))
+}
+
 fn load_page(gateway: &Gateway, name: &str) -> Result<String> {
     let mut connection = browse(gateway, "GET", name, "Sec-Fetch-Mode: navigate\r\n")?;
     Ok(connection.answer()?.text())
@@ -471,15 +519,15 @@ fn only_the_button_of_its_own_page_wakes_a_group_on_click() -> Result<()> {
 
     ensure!(load_page(&gateway, "web")?.contains("<button onclick="));
     ensure!(call(&gateway, "web")? == 503);
-    ensure!(head(&gateway, "web", "")? == 503);
+    ensure!(!press(&gateway, "web", "")?);
     // CORS allows this origin.
     let cross_origin = format!("{PRESS}Origin: http://blog.localhost\r\n");
-    ensure!(head(&gateway, "web", &cross_origin)? == 503);
+    ensure!(!press(&gateway, "web", &cross_origin)?);
     ensure!(head(&gateway, "ledger", PRESS)? == 404);
-    ensure!(head(&gateway, "parked", PRESS)? == 503);
+    ensure!(!press(&gateway, "parked", PRESS)?);
     ensure!(run(&gateway, "why shop")?.contains("Off by its schedule"));
 
-    ensure!(head(&gateway, "web", PRESS)? == 204);
+    ensure!(press(&gateway, "web", PRESS)?);
     wait_for(&gateway, "why shop", "Held awake for another 1 h")?;
     ensure!(call(&gateway, "web")? == 200);
 
@@ -493,7 +541,7 @@ fn a_page_that_waits_when_its_group_is_stopped_gets_the_button() -> Result<()> {
     let annotations = format!("{GROUP} {}", always("OnClick"));
     let gateway = start(&[function("web", "exec sleep 600", &annotations)])?;
     wait_for(&gateway, "why shop", "Off by its schedule")?;
-    ensure!(head(&gateway, "web", PRESS)? == 204);
+    ensure!(press(&gateway, "web", PRESS)?);
     wait_for(&gateway, "status", "Starting")?;
 
     let mut waiting = browse(&gateway, "GET", "web", "Sec-Fetch-Mode: navigate\r\n")?;
@@ -520,11 +568,11 @@ fn a_press_neither_overrules_off_nor_replaces_a_hold() -> Result<()> {
     wait_for(&gateway, "why shop", "Off by its schedule")?;
 
     ensure!(load_page(&gateway, "web")?.contains("<button hidden>"));
-    ensure!(head(&gateway, "web", PRESS)? == 503);
+    ensure!(!press(&gateway, "web", PRESS)?);
     ensure!(call(&gateway, "web")? == 503);
 
     run(&gateway, "wake slow --for 210m --no-wait")?;
-    ensure!(head(&gateway, "slow", PRESS)? == 204);
+    ensure!(press(&gateway, "slow", PRESS)?);
 
     // `why` gives the end of a hold once the function is awake.
     std::fs::write(gate, "")?;
@@ -548,7 +596,7 @@ fn a_plain_function_has_one_button_with_any_template() -> Result<()> {
         ensure!(page.starts_with(&expected), "{page}");
         ensure!(page.matches("<button").count() == 1, "{page}");
 
-        ensure!(head(&gateway, "web", PRESS)? == 204);
+        ensure!(press(&gateway, "web", PRESS)?);
         ensure!(call(&gateway, "web")? == 200);
     }
     Ok(())

@@ -251,6 +251,36 @@ fn no_header_gets_a_success_from_a_sleeping_function() -> Result<()> {
     Ok(())
 }
 
+/// Only a browser can show the waiting page. nginx would turn it into an error 500.
+#[test]
+fn a_login_check_waits_for_a_slow_start() -> Result<()> {
+    const SLOW: &[&str] = &[
+        "/bin/sh",
+        "-c",
+        r#"sleep 3; exec "$0" example-function"#,
+        "${SLIMFAAS_EXE}",
+    ];
+
+    for (version, more, expected) in [
+        ("1.1", "", 503),
+        ("1.0", "", 200),
+        ("1.1", "X-Original-URL: http://shop.example/cart\r\n", 200),
+    ] {
+        let gateway = start(SLOW, json!({"SlimFaas/WaitingPage": "true"}))?;
+        let request = format!(
+            "GET /hello/you HTTP/{version}\r\nHost: app.localhost\r\n{NAVIGATION}{more}\r\n"
+        );
+        let mut connection = client::Connection::open_within(gateway.address, LIMIT)?;
+        connection.send(request)?;
+        assert_eq!(
+            client::status_of(&connection.head()?)?,
+            expected,
+            "{version} {more}"
+        );
+    }
+    Ok(())
+}
+
 #[test]
 fn browsers_and_monitors_learn_that_a_start_failed() -> Result<()> {
     let annotations = json!({

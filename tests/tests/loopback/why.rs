@@ -81,7 +81,7 @@ fn history_says_why() -> Result<()> {
     assert_eq!(awake["State"], "Awake");
     assert_eq!(
         awake["Reason"],
-        "Last request a few seconds ago. Sleeps in a few seconds unless called."
+        "Last request a few seconds ago: GET /hello/there. Sleeps in a few seconds unless called."
     );
     let parts = awake["ColdStart"]["Parts"]
         .as_array()

@@ -29,13 +29,14 @@ use slimfaas_api::history::{HistoryEntry, HistoryKind};
 use slimfaas_model::example::UseExample;
 use slimfaas_model::function::FunctionId;
 use slimfaas_orchestrator::ScaleError;
-use slimfaas_platform::clock;
+use slimfaas_platform::clock::{self, Tick};
 use slimfaas_registry::Registry;
 use slimfaas_registry::start::StartReceipt;
 use slimfaas_registry::view::Function;
 use slimfaas_scaler::ScaleObserver;
 use slimfaas_scaler::decide::{Decision, Reason};
 use slimfaas_scaler::demand::DemandSummary;
+use slimfaas_scaler::explain::ReadingTime;
 use slimfaas_store::Store;
 
 pub(crate) use self::record::ReplicaStep;
@@ -286,6 +287,13 @@ impl ScaleObserver for History {
                 record.publish_failure(function, pass.unix_ms);
             });
         }
+    }
+}
+
+fn reading_time() -> ReadingTime {
+    ReadingTime {
+        tick: Tick::of(clock::now()),
+        unix_millis: clock::unix_millis(),
     }
 }
 

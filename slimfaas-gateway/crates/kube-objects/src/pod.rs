@@ -12,6 +12,7 @@ use slimfaas_config::annotations::{is_ingress, pod_trust};
 use slimfaas_model::access::visibility::Trust;
 use slimfaas_model::failure::StartFailure;
 use slimfaas_model::plan::{Mesh, PodPorts};
+use slimfaas_model::resources::Resources;
 
 use crate::bounds;
 use crate::failure::{PendingStep, evicted_at, pod_failure};
@@ -19,7 +20,7 @@ use crate::kinds::REPLICA_SET_OWNERS;
 use crate::mesh;
 use crate::network_policy::CompactLabels;
 use crate::object::{BARE_POD, NAME_MAX, PodOwner, Uid};
-use crate::pod_spec::resource_requests::PodRequests;
+use crate::pod_spec::resource_requests::{self, PodRequests};
 use crate::pod_spec::serving::Serving;
 use crate::pod_spec::{serving, traits};
 
@@ -63,6 +64,8 @@ pub struct PodFacts {
     pub serving: Serving,
     /// The ports that the pod declares.
     pub ports: PodPorts,
+    /// The sum of the requests in the pod's spec, which admission may have added to its template's.
+    pub total_requests: Resources,
     /// The requests, if the pod may release them or has.
     pub requests: Option<Box<PodRequests>>,
     /// Sum of the restart counts of all containers; probe results of earlier instances are stale.
@@ -77,6 +80,8 @@ pub struct PodFacts {
     pub terminating_until: Option<i64>,
     /// The status shows a container that runs, or has run.
     pub has_started: bool,
+    /// The status shows a container that runs now.
+    pub has_running_container: bool,
     /// The step that a starting pod waits for.
     pub step: PendingStep,
     /// The reason why the pod is pending or failing, as far as its status shows.
@@ -167,6 +172,7 @@ impl PodFacts {
             is_ingress: false,
             requests: None,
             has_started: true,
+            has_running_container: true,
             others_ready: false,
             ..Self::read(object, &spec, &Container::default())?
         })
@@ -215,6 +221,7 @@ impl PodFacts {
             has_sidecars: serving::running_containers(spec).count() > 1,
             serving: probes,
             ports: traits::read_ports(spec, object.annotations()),
+            total_requests: resource_requests::of_template(spec),
             requests: PodRequests::of(object).map(Box::new),
 
             // Lifecycle.
@@ -226,6 +233,7 @@ impl PodFacts {
             grace_seconds,
             terminating_until: deletion.map(|time| time.0.as_second()),
             has_started: container_statuses(&status).any(has_started),
+            has_running_container: container_statuses(&status).any(is_running),
             step: PendingStep::of(spec, &status),
             failure: pod_failure(object),
             evicted_at: evicted_at(object),
@@ -367,6 +375,10 @@ fn stage(object: &PodObject, status: &PodStatus, serving: &Container) -> Stage {
 fn has_started(container: &ContainerStatus) -> bool {
     let mut states = container.state.iter().chain(&container.last_state);
     states.any(|state| state.running.is_some() || state.terminated.is_some())
+}
+
+fn is_running(container: &ContainerStatus) -> bool {
+    container.state.iter().any(|state| state.running.is_some())
 }
 
 fn container_stage(state: &ContainerState) -> Stage {

@@ -7,8 +7,10 @@ use kube::runtime::events::{Event, EventType};
 use parking_lot::Mutex;
 use slimfaas_config::plural::counted;
 use slimfaas_model::failure::StartFailure;
+use slimfaas_model::function::FunctionId;
 use slimfaas_model::problem::Problem;
 use slimfaas_model::share::{Headroom, Share};
+use slimfaas_orchestrator::Scaling;
 use tokio::sync::Notify;
 
 /// Maximum number of queued Events; more are dropped, since they are only informational.
@@ -79,9 +81,20 @@ impl EventQueue {
         }
     }
 
-    pub(crate) fn scaled(&self, about: ObjectReference, from: u32, to: u32, why: &str) {
+    pub(crate) fn scaled(&self, about: ObjectReference, scaling: &Scaling) {
+        let Scaling { from, to, .. } = *scaling;
         let reason = if to > from { "ScaledUp" } else { "ScaledDown" };
-        let note = format!("from {from} to {}: {why}", counted(to, "replica"));
+        let mut note = format!(
+            "from {from} to {}: {}",
+            counted(to, "replica"),
+            scaling.reason
+        );
+        // `kubectl exec` and `kubectl logs` wake nothing, and do not say why they find no pod.
+        if to == 0 {
+            let FunctionId { namespace, name } = &scaling.function;
+            note += &format!("; `slimfaas wake {name}.{namespace}` starts it");
+        }
+
         // The recorder merges events with the same action, so the action contains the numbers.
         self.send(
             about,
@@ -129,7 +142,7 @@ impl EventQueue {
     }
 
     pub(crate) fn rollout_failed(&self, about: ObjectReference, cause: Option<&StartFailure>) {
-        let outcome = "the new pod template has not become ready, so the workload stays up";
+        let outcome = "the new pod template has not become ready";
         let text = match cause {
             Some(cause) => format!("{outcome}: {cause}"),
             None => outcome.to_owned(),

@@ -17,6 +17,8 @@ use std::sync::atomic::Ordering;
 
 use futures::future::{BoxFuture, TryFutureExt};
 use slimfaas_ebpf::contract::NameDigest;
+use slimfaas_kube_objects::object::{JOB, PodOwner};
+use slimfaas_kube_objects::pod::Stage;
 use slimfaas_model::access::caller::Caller;
 use slimfaas_model::failure::StartFailure;
 use slimfaas_model::function::FunctionId;
@@ -90,6 +92,13 @@ impl Orchestrator for KubeOrchestrator {
     /// Any workload in the function's namespace is ready when its Services route to a ready pod.
     fn dependency_ready(&self, function: &FunctionId, name: &Dependency) -> Option<bool> {
         self.index().dependency_ready(function, name)
+    }
+
+    fn is_running_job(&self, job: &FunctionId) -> bool {
+        let owner = PodOwner::new(&job.namespace, JOB, &job.name);
+        let index = self.index();
+        let mut pods = index.pods.owned_by(&owner);
+        pods.any(|pod| pod.stage != Stage::Ended)
     }
 
     fn start_failure(&self, workload: &FunctionId) -> Option<StartFailure> {
@@ -248,11 +257,17 @@ impl CallerIndex for KubeOrchestrator {
             Some(workload) => index.pods.with_digest(workload).next()?,
             None => index.pods.at(address)?,
         };
+        let is_job = &*pod.owner.kind == JOB;
         Some(PeerPod {
             workload: pod.owner.caller_id(),
+            job: is_job.then(|| pod.owner.id()),
             trust: pod.trust,
             is_ingress: pod.is_ingress,
         })
+    }
+
+    fn is_running_job(&self, job: &FunctionId) -> bool {
+        Orchestrator::is_running_job(self, job)
     }
 
     fn tenant_at(&self, address: IpAddr) -> Option<Tenant> {

@@ -11,6 +11,7 @@ use slimfaas_kube_objects::workload::Workload;
 use slimfaas_kube_objects::workload::record::{ObjectRecord, SleepRecord, TemplateRecord};
 use slimfaas_kube_objects::workload::writers::{Declarations, OwnedReplicas};
 use slimfaas_model::function::FunctionId;
+use slimfaas_model::resources::Resources;
 use slimfaas_model::scaling::group::ForcedStop;
 use slimfaas_model::scaling::operator::FieldValue;
 use slimfaas_model::spec::FunctionSpec;
@@ -155,6 +156,7 @@ impl SleepObject {
     /// Describes a scale-down of this version at `now`, in Unix seconds.
     pub(crate) fn sleep_to(&self, replicas: u32, now: i64) -> SleepRecord {
         SleepRecord {
+            requests: Resources::default(),
             from: self.replicas,
             to: replicas,
             since: now,
@@ -330,11 +332,16 @@ pub(crate) fn record_for_sleep(
         sleep.to = first.to.max(replicas);
         sleep.since = first.since;
     }
-    object.record_of(
-        gateway,
-        Some(rollout_rules::known_templates(workload)),
-        sleep,
-    )
+
+    let mut templates = rollout_rules::known_templates(workload);
+    if templates.failed.is_some() && replicas == 0 {
+        // The next wake needs the last working version again, and a repair counts as a release.
+        templates.no_fallback = false;
+        if templates.ready.is_none() {
+            templates.unstarted = templates.failed;
+        }
+    }
+    object.record_of(gateway, Some(templates), sleep)
 }
 
 /// Decides how the record of a function or a member has to change at `now`, in Unix seconds.
@@ -566,6 +573,28 @@ mod tests {
         found.observed_template = TemplateRecord::of_ready(found.template);
         let recovered = update(&found, &member(), Echo::RuledOut).unwrap();
         assert_eq!(recovered.template, Some(found.observed_template));
+    }
+
+    #[test]
+    fn a_failed_rollout_sleeps_until_a_call_or_a_repair() {
+        let working = deployment("v1", 1).template;
+        for ready in [None, Some(working)] {
+            let mut broken = deployment("v2", 1);
+            broken.observed_template = TemplateRecord {
+                ready,
+                failed: Some(broken.template),
+                no_fallback: true,
+                ..TemplateRecord::default()
+            };
+            let record = record_for_sleep(&broken, &member(), GATEWAY, 0, None, 0);
+
+            let asleep = with_record("v2", 0, record.clone());
+            assert_eq!(rollout_rules::rollout(&asleep), Rollout::Failed);
+            let woken = with_record("v2", 1, record.clone());
+            assert_eq!(rollout_rules::has_fallback(&woken, false), ready.is_some());
+            let repaired = with_record("v3", 0, record);
+            assert_eq!(rollout_rules::rollout(&repaired), Rollout::Unfinished);
+        }
     }
 
     #[test]

@@ -1,7 +1,8 @@
 //! The rules by which a release fails as it does without the gateway. Pure.
 //!
 //! A workload without replicas counts as rolled out for Helm, kubectl and Argo CD. So a template
-//! that has never been ready must run, and must not be put to sleep.
+//! that has never been ready must run until it has succeeded or failed. The scaler then keeps a
+//! failed one up for an hour, which outlasts the timeouts of those tools.
 
 use slimfaas_kube_objects::workload::Workload;
 use slimfaas_kube_objects::workload::record::TemplateRecord;
@@ -35,7 +36,8 @@ pub(crate) fn known_templates(workload: &Workload) -> TemplateRecord {
     for source in [recorded, observed] {
         if source.failed == present && !has_succeeded {
             known.failed = present;
-            known.no_fallback |= source.no_fallback;
+            // A stop removes the pods that have made a fallback needless.
+            known.no_fallback |= source.no_fallback && workload.replicas_requested > 0;
         }
     }
     known
@@ -71,7 +73,8 @@ pub(crate) fn rollout(workload: &Workload) -> Rollout {
 
     match workload.rollout {
         Some(Rollout::Dormant) if !has_been_ready(workload) => Rollout::Dormant,
-        _ if is_running && known.failed.is_some() => Rollout::Failed,
+        // The failure outlasts a stop, or the release would start again.
+        _ if known.failed.is_some() => Rollout::Failed,
         Some(status) if is_running && status.is_open() => status,
         _ if is_rolled_out(workload) || has_been_ready(workload) => Rollout::Complete,
         _ if is_released => Rollout::Unfinished,

@@ -47,6 +47,8 @@ pub struct FunctionPlan {
     /// The service mesh that the pods are in. Its policies would take a gateway for the caller, so
     /// the gateways forward nothing from the function's Services.
     pub mesh: Option<Mesh>,
+    /// The data that a stop resets, and to whose loss `SlimFaas/SafeToStop` consents.
+    pub accepted_loss: Option<DataLoss>,
     /// The features that do not work as configured. The other fields hold what happens instead.
     pub conflicts: Vec<Conflict>,
 }
@@ -69,6 +71,7 @@ impl FunctionPlan {
             load,
             sleep,
             mesh: input.replica_mesh,
+            accepted_loss: sleep::accepted_loss(input),
             conflicts,
         }
     }

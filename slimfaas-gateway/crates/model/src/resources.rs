@@ -22,6 +22,15 @@ pub struct Resources {
 }
 
 impl Resources {
+    /// Returns the larger amount of CPU, and the larger one of memory.
+    #[must_use]
+    pub fn max_of_each(self, other: Self) -> Self {
+        Self {
+            cpu_millis: self.cpu_millis.max(other.cpu_millis),
+            memory_bytes: self.memory_bytes.max(other.memory_bytes),
+        }
+    }
+
     /// Returns whether both amounts are zero.
     pub fn is_zero(&self) -> bool {
         *self == Self::default()

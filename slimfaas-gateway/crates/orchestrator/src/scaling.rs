@@ -100,6 +100,11 @@ pub trait Orchestrator: Send + Sync + 'static {
         name: &slimfaas_model::spec::Dependency,
     ) -> Option<bool>;
 
+    /// Returns whether a Job of this name has a pod that has not ended.
+    fn is_running_job(&self, _job: &FunctionId) -> bool {
+        false
+    }
+
     /// Returns why a workload, function or not, lacks ready replicas, if the orchestrator knows.
     /// Sends no request.
     fn start_failure(&self, _workload: &FunctionId) -> Option<StartFailure> {

@@ -6,6 +6,7 @@
 //! - [`accrual`] counts the failures of each endpoint;
 //! - [`repeat`] bridges the time in which a woken proxy has not noticed its backend;
 //! - [`held_caller`] ends the waits that would prevent a start;
+//! - [`work_call`] lets Jobs and held functions wake a function during `OnClick`;
 //! - [`waking_request`] records the cause of a wake for the history;
 //! - [`exchange`] sends a queued request or an event, whose response no client reads.
 
@@ -20,3 +21,4 @@ pub(crate) mod tcp;
 pub(crate) mod wake;
 pub(crate) mod waking_request;
 pub(crate) mod web;
+pub(crate) mod work_call;

@@ -15,6 +15,8 @@ use slimfaas_model::net::client::Tenant;
 pub struct PeerPod {
     /// The workload that owns the pod.
     pub workload: FunctionId,
+    /// The pod's Job. The `workload` is then the CronJob or SlimFaas job that has created it, if any.
+    pub job: Option<FunctionId>,
     /// Trust level of the pod's calls.
     pub trust: Trust,
     /// The pod has the labels of a well-known ingress controller, as any pod can.
@@ -97,6 +99,11 @@ pub trait CallerIndex: Send + Sync + 'static {
     /// Returns the pod of any watched namespace that has this identity, or else this address.
     fn peer_pod(&self, _address: IpAddr, _identity: Option<NameDigest>) -> Option<PeerPod> {
         None
+    }
+
+    /// Returns whether a Job of this name has a pod that has not ended.
+    fn is_running_job(&self, _job: &FunctionId) -> bool {
+        false
     }
 
     /// Returns the namespace of the pod with this address, whether or not it is served.

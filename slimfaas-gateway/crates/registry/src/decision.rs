@@ -295,6 +295,10 @@ pub enum Reason {
     StopsAfter(FunctionId),
     /// The group is not in use, and the Job of this name has to end first.
     RunningJob(Arc<str>),
+    /// The group is not in use, and the Job of this name has no running pod.
+    StuckJob(Arc<str>),
+    /// During `OnClick`, a running Job or a held function has called, directly or through others.
+    CalledForWork,
     /// The Job of this name runs for a CronJob that is due at most once a day.
     DailyJob(Arc<str>),
 }
@@ -327,7 +331,7 @@ impl Reason {
     /// Returns the name of the Job that delays the stop, if that is the reason.
     pub fn job(&self) -> Option<&Arc<str>> {
         match self {
-            Self::RunningJob(name) => Some(name),
+            Self::RunningJob(name) | Self::StuckJob(name) => Some(name),
             _ => None,
         }
     }

@@ -28,7 +28,7 @@ use crate::examples::CallExamples;
 use crate::start::StartTrace;
 use crate::stats::FunctionStats;
 use crate::usage::QueueCounts;
-use crate::waits::WaitTargets;
+use crate::waits::RecentWorkloads;
 use crate::wake_timer::WakeTimer;
 
 /// Time after a waking request in which others are part of the same wake, in milliseconds.
@@ -50,7 +50,9 @@ pub struct Live {
     /// The steps of the current and the latest wake.
     pub wake_timer: WakeTimer,
     /// The functions for which its starting pods wait, at any gateway.
-    pub awaited_by_start: WaitTargets,
+    pub awaited_by_start: RecentWorkloads,
+    /// The workloads that have called it for a running Job or a hold, at any gateway.
+    pub working_callers: RecentWorkloads,
     /// Traffic that does not use the gateway's routes.
     pub direct: DirectTraffic,
     /// Freezer states of the pods.

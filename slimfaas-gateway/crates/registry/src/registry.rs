@@ -117,12 +117,16 @@ impl Registry {
     /// Records or renews a wait at this gateway or at a peer.
     pub fn record_wait(&self, wait: &WorkloadWait, now: Tick) {
         let view = self.view();
-        let (Some(caller), Some(target)) =
-            (view.function(&wait.caller), view.function(&wait.target))
-        else {
+        let Some(target) = view.function(&wait.target) else {
             return;
         };
+        if wait.is_work {
+            target.live.working_callers.note(&wait.caller, now);
+        }
 
+        let Some(caller) = view.function(&wait.caller) else {
+            return;
+        };
         if wait.blocks_start {
             caller.live.awaited_by_start.note(&target.id, now);
         }

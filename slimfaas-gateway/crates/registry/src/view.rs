@@ -263,10 +263,13 @@ impl View {
         let Some(function) = self.function(id) else {
             return Vec::new();
         };
-        match function.group() {
-            Some(group) => self.groups().remove(&group).unwrap_or_default(),
-            None => vec![Arc::clone(function)],
+        if function.spec.group.is_none() {
+            return vec![Arc::clone(function)];
         }
+
+        let neighbours = self.functions_in(&id.namespace).iter();
+        let members = neighbours.filter(|other| other.shares_group_with(function));
+        members.cloned().collect()
     }
 
     /// Returns whether a function or its group has an `Off` or `OnClick` period, and so sleeps even

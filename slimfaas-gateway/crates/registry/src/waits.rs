@@ -18,8 +18,8 @@ pub const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time for which a wait counts after its last renewal.
 const WAIT_TTL: Duration = Duration::from_secs(3);
 
-/// Maximum size of a [`WaitTargets`].
-const TARGETS_MAX: usize = 32;
+/// Maximum size of a [`RecentWorkloads`].
+const WORKLOADS_MAX: usize = 32;
 
 /// Maximum number of waits in one message to the peers. Others follow when they are renewed.
 const UNSENT_MAX: usize = 256;
@@ -28,25 +28,29 @@ record! {
     /// A held connection or request of one function to another.
     #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
     pub struct WorkloadWait {
-        /// The function whose pod waits.
+        /// The function or Job whose pod waits.
         pub caller: FunctionId,
         /// The called function.
         pub target: FunctionId,
         /// The calling pod is not ready yet, so its start may depend on the answer.
         pub blocks_start: bool,
+        /// The caller is a running Job, or acts for one or for a hold.
+        pub is_work: bool,
     }
 }
 
-/// The targets of the waits of one function, each with the time of its last renewal.
+/// The workloads that one function has called or was called by, each with the time of the last call.
 #[derive(Default)]
-pub struct WaitTargets(Mutex<BTreeMap<FunctionId, Tick>>);
+pub struct RecentWorkloads(Mutex<BTreeMap<FunctionId, Tick>>);
 
-impl WaitTargets {
-    pub(crate) fn note(&self, id: &FunctionId, now: Tick) {
+impl RecentWorkloads {
+    /// Notes a call, and forgets the workload with the oldest one if there are too many.
+    pub fn note(&self, id: &FunctionId, at: Tick) {
         let mut noted = self.0.lock();
-        noted.insert(id.clone(), now);
+        let latest = noted.entry(id.clone()).or_insert(at);
+        *latest = at.max(*latest);
 
-        if noted.len() > TARGETS_MAX
+        if noted.len() > WORKLOADS_MAX
             && let Some((oldest, _)) = noted.iter().min_by_key(|(_, at)| **at)
         {
             let oldest = oldest.clone();
@@ -59,6 +63,11 @@ impl WaitTargets {
         let noted = self.0.lock();
         let recent = noted.iter().filter(|(_, at)| at.until(now) < WAIT_TTL);
         recent.map(|(id, _)| id.clone()).collect()
+    }
+
+    /// Returns each workload with the time of its last call.
+    pub(crate) fn with_times(&self) -> BTreeMap<FunctionId, Tick> {
+        self.0.lock().clone()
     }
 
     /// Returns the workloads of the latest waits, including those that have expired.
@@ -105,13 +114,13 @@ mod tests {
 
     #[test]
     fn waits_expire_and_the_oldest_is_evicted() {
-        let recent = WaitTargets::default();
-        for number in 0..=TARGETS_MAX {
+        let recent = RecentWorkloads::default();
+        for number in 0..=WORKLOADS_MAX {
             recent.note(&id(number), Tick(number as u64));
         }
 
         let now = Tick(100);
-        assert_eq!(recent.current(now).len(), TARGETS_MAX);
+        assert_eq!(recent.current(now).len(), WORKLOADS_MAX);
         assert!(!recent.current(now).contains(&id(0)));
         assert!(recent.current(now + WAIT_TTL).is_empty());
         assert_eq!(recent.latest(), recent.current(now));
@@ -125,6 +134,7 @@ mod tests {
                 caller: id(number),
                 target: id(0),
                 blocks_start: true,
+                is_work: false,
             });
         }
 

@@ -22,9 +22,12 @@ use crate::changes::ScalerRole;
 use crate::decide::{self, Decision, Reason, ScaleInput};
 use crate::depends::{self, Blocker, BlockerKind, DependencyGraph, OwnActivity};
 use crate::group::{self, MemberReadiness, START_RECHECK, WakeProgress};
+use crate::input::WorkCall;
 use crate::input::{self, Moment, SleepSettings, TrackedFunction, group_member};
-use crate::reasons::{KEEP_RECHECK, Uses};
+use crate::reasons::{KEEP_RECHECK, Uses, age};
 use crate::turns::{StartTurns, TurnDemand};
+use slimfaas_model::scaling::schedule::WakeMode;
+use slimfaas_registry::work;
 
 /// Time without use after which a request for sleep takes effect. Node agents report within it.
 const SLEEP_REQUEST_QUIET: Duration = Duration::from_secs(3);
@@ -323,12 +326,14 @@ impl ScaleAgenda {
         orchestrator: &dyn Orchestrator,
     ) -> Option<(Arc<Function>, Decision)> {
         let function = Arc::clone(&self.functions.by_id.get(id)?.function);
-        self.settle_sleep_request(std::slice::from_ref(&function), now, orchestrator);
+        let functions = std::slice::from_ref(&function);
+        self.trace_work(functions, now, orchestrator);
+        self.settle_sleep_request(functions, now, orchestrator);
 
         let input = self.input(&function, now, orchestrator)?;
         let mut decision = decide::decide(&input);
         let decisions = std::slice::from_mut(&mut decision);
-        self.await_turn(std::slice::from_ref(&function), &[&input], decisions, now);
+        self.await_turn(functions, &[&input], decisions, now);
         self.complete_decision(id, &input, &mut decision, now, orchestrator);
 
         let effect = match decision.reason {
@@ -358,6 +363,7 @@ impl ScaleAgenda {
             return Vec::new();
         };
         let functions = self.functions.share_settings(&tracked.members, now);
+        self.trace_work(&functions, now, orchestrator);
         self.settle_sleep_request(&functions, now, orchestrator);
 
         let mut members: Vec<_> = functions
@@ -385,6 +391,75 @@ impl ScaleAgenda {
             self.set_effect_on_dependencies(member.id, effect);
         }
         functions.into_iter().zip(outcome.decisions).collect()
+    }
+
+    /// Gives the `members` of a group, or a single function, their latest call that is work.
+    fn trace_work(
+        &mut self,
+        members: &[Arc<Function>],
+        now: Moment,
+        orchestrator: &dyn Orchestrator,
+    ) {
+        let first = members
+            .first()
+            .and_then(|member| self.functions.by_id.get_mut(&member.id));
+        let mode = first.map(|tracked| tracked.settings(now.utc).mode());
+
+        let latest = if mode == Some(WakeMode::OnClick) {
+            self.latest_work_call(members, Tick::of(now.at), orchestrator)
+        } else {
+            None
+        };
+        for member in members {
+            if let Some(tracked) = self.functions.by_id.get_mut(&member.id) {
+                tracked.work_call.clone_from(&latest);
+            }
+        }
+    }
+
+    fn latest_work_call(
+        &self,
+        members: &[Arc<Function>],
+        now: Tick,
+        orchestrator: &dyn Orchestrator,
+    ) -> Option<WorkCall> {
+        let with_group = |id: &FunctionId| self.with_group(id);
+        let is_running_job = |id: &FunctionId| orchestrator.is_running_job(id);
+
+        let mut calls = Vec::new();
+        for member in members {
+            // A gateway records only the start of a request, so any that goes on may be work.
+            if member.usage(now).has_requests() {
+                work::renew_relayed_calls(member, now);
+            }
+
+            for call in work::recent_calls(member, now) {
+                if work::is_at_work(&call.caller, now, with_group, is_running_job) {
+                    calls.push(WorkCall {
+                        target: member.id.clone(),
+                        at: call.at,
+                    });
+                }
+            }
+        }
+        calls.into_iter().max_by_key(|call| call.at)
+    }
+
+    /// Returns a function with the other members of its group. A group that is being decided for
+    /// is not tracked at that moment, and so has only that function.
+    fn with_group(&self, id: &FunctionId) -> Vec<Arc<Function>> {
+        let group = self.functions.group_of(id);
+        let members = match group.and_then(|group| self.groups.get(&group)) {
+            Some(group) => group.members.iter().collect(),
+            None => vec![id],
+        };
+
+        let tracked = members
+            .into_iter()
+            .filter_map(|id| self.functions.by_id.get(id));
+        tracked
+            .map(|tracked| Arc::clone(&tracked.function))
+            .collect()
     }
 
     /// Postpones the scheduled start of a group or a single function until its turn. Returns
@@ -490,6 +565,14 @@ impl ScaleAgenda {
         decision.recheck_within(input.schedule.change_in);
         if decision.reason == Reason::Idle && decision.calendar.mode.is_off() {
             decision.reason = Reason::ScheduledOff;
+        }
+
+        // No event reports the end of a caller's Job or hold, or that a waiting call is work.
+        let is_called_for_work = tracked.work_call.is_some();
+        let has_refused_calls =
+            decision.awaits_click() && tracked.function.usage(tick).waiting() > 0;
+        if is_called_for_work || has_refused_calls {
+            decision.recheck_within(Some(KEEP_RECHECK));
         }
 
         if decision.is_off() {
@@ -812,7 +895,7 @@ impl TrackedFunctions {
                 .range(FunctionId::new(namespace, "")..)
                 .take_while(|(id, _)| id.namespace == *namespace)
                 .map(|(_, tracked)| last_request(&tracked.function, now));
-            input::age(last_requests.max()?, now)
+            age(last_requests.max()?, now)
         })
     }
 }

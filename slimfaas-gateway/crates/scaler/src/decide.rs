@@ -5,6 +5,8 @@
 //! present ones. Without any reason: `ReplicasMin`. Replicas are only ever added once what the
 //! function depends on is ready. Replicas in their grace period (see `changes`) are not removed.
 
+mod reasons;
+
 use std::time::Duration;
 
 use slimfaas_model::keep_up::{KeepUp, KeepUpSetting};
@@ -611,14 +613,11 @@ impl ScaleInput<'_> {
     }
 
     /// Drops all use by programs, for an `Off` period that began `ago`. A release, or a scale-up by
-    /// hand, during that period still counts, and so does a daily Job during `OnClick`.
+    /// hand, during that period still counts.
     pub(crate) fn ignore_use(&mut self, ago: Duration) {
-        self.uses = self.uses.only(|reason| {
-            matches!(
-                reason,
-                Reason::Rollout | Reason::DailyJob(_) | Reason::KeptUp(_)
-            )
-        });
+        self.uses = self
+            .uses
+            .only(|reason| matches!(reason, Reason::Rollout | Reason::KeptUp(_)));
         self.delays
             .retain(|reason| *reason != Reason::UnknownConnections);
         self.triggers = None;

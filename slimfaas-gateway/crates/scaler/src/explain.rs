@@ -16,6 +16,7 @@ use slimfaas_model::problem::Problem;
 use slimfaas_model::scaling::freeze::{FrozenPods, MayFreeze};
 use slimfaas_model::scaling::group::SleepAbility;
 use slimfaas_model::scaling::schedule::{CalendarState, WakeMode};
+use slimfaas_model::scaling::workload::Rollout;
 use slimfaas_model::service::StopBlocker;
 use slimfaas_model::spec::FunctionSpec;
 pub use slimfaas_model::status::FunctionState;
@@ -23,7 +24,7 @@ use slimfaas_model::time::duration::millis;
 
 pub use self::queue::QueueSummary;
 pub use self::reasons::{
-    ListedReason, ReasonDetail, ReasonList, ReasonSummary, age_of, because, obstacle_behind,
+    ListedReason, ReadingTime, ReasonDetail, ReasonList, ReasonSummary, because, obstacle_behind,
     present_example,
 };
 pub use self::summary::summarize;
@@ -105,6 +106,8 @@ pub struct ExplainInput<'a> {
     pub reasons: Option<ReasonSummary>,
     /// One of those reasons is a conflict that its owner has to resolve. It is not among `problems`.
     pub has_obstacle: bool,
+    /// The state of the last release.
+    pub rollout: Rollout,
     /// The scaler's last decision, and its age. `None`: this orchestrator does not scale, or the
     /// function is new.
     pub decision: Option<(&'a Decision, Duration)>,
@@ -265,6 +268,12 @@ impl ExplainInput<'_> {
 
     /// Describes a less urgent action that an operator has to take.
     fn minor_alert(&self) -> Option<Alert> {
+        // Without a pod, nothing else shows the failure.
+        if self.rollout == Rollout::Failed && self.replicas_requested == 0 {
+            let text = "Its last rollout has failed: release a working version.".to_owned();
+            return Some(Alert::new(Concern::StartFailure, text));
+        }
+
         if self.queue.is_held_back() {
             let text = "Its queue is held back.".to_owned();
             return Some(Alert::new(Concern::QueueHeldBack, text));

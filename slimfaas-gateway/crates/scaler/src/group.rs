@@ -301,9 +301,9 @@ fn describe_stop(
     decisions: &[Decision],
     awaited: Vec<FunctionId>,
 ) -> GroupDecision {
-    let awaits_work = decisions
-        .iter()
-        .any(|decision| matches!(decision.reason, Reason::RunningJob(_) | Reason::Working(_)));
+    let awaits_work = decisions.iter().any(|decision| {
+        decision.reason.job().is_some() || matches!(decision.reason, Reason::Working(_))
+    });
     let is_stop_delayed = awaits_work && !stays_up_after_work(members);
 
     let mut kept_up_by = None;

@@ -56,6 +56,8 @@ pub(crate) struct TrackedFunction {
     pub(crate) deadline: Option<Instant>,
     /// The settings of the function's group, which replace its own.
     pub(crate) group_settings: Option<SleepSettings>,
+    /// During `OnClick`, the latest call of the function or its group that is work.
+    pub(crate) work_call: Option<WorkCall>,
     /// The effect of the last decision on the function's dependencies, beyond that of its own use.
     pub(crate) effect_on_dependencies: Option<ReasonEffect>,
     /// Time at which an operator's request for sleep took effect.
@@ -86,6 +88,10 @@ pub(crate) struct SleepSettings {
 }
 
 impl SleepSettings {
+    pub(crate) fn mode(&self) -> WakeMode {
+        self.calendar.unwrap_or_default().mode
+    }
+
     /// Combines the settings of all members. The one that keeps the group up for longest applies.
     pub(crate) fn of_group(members: &[Self]) -> Option<Self> {
         Some(Self {
@@ -101,12 +107,20 @@ impl SleepSettings {
     }
 }
 
+/// A call on behalf of a running Job or a hold.
+#[derive(Clone)]
+pub(crate) struct WorkCall {
+    pub(crate) target: FunctionId,
+    pub(crate) at: Tick,
+}
+
 /// The mode in a function's latest input.
 #[derive(Clone, Copy)]
 struct ObservedMode {
     mode: WakeMode,
-    /// A daily Job keeps the function up. Its end counts like that of a hold.
-    has_daily_job: bool,
+    /// A daily Job keeps the function up, or during `OnClick` the calls of work do. Their end counts
+    /// like that of a hold.
+    has_work: bool,
     /// The last change of either; [`Tick::NEVER`] if that was before this gateway saw the function.
     since: Tick,
 }
@@ -155,6 +169,7 @@ impl TrackedFunction {
             lost_pods_max: 0,
             deadline: None,
             group_settings: None,
+            work_call: None,
             effect_on_dependencies: None,
             timeout_ended_at: None,
             is_sleep_in_force: false,
@@ -236,15 +251,17 @@ impl TrackedFunction {
         now: Moment,
     ) -> ScaleInput<'a> {
         let tick = Tick::of(now.at);
-        let settings = self
-            .group_settings
-            .unwrap_or_else(|| self.own_settings(now.utc));
+        let settings = self.settings(now.utc);
         let schedule = self.schedule_ages(settings, now.utc);
         let mode = schedule.calendar.mode;
         let keep_up = KeepUp::new(&function.spec, mode, schedule.overrides.replicas_min);
         let uses = self.uses(usage, keep_up, mode, now);
-        let has_daily_job = function.workload.daily_job.is_some() && mode != WakeMode::Off;
-        self.observe_mode(mode, has_daily_job, tick);
+        let has_work = match mode {
+            WakeMode::Off => false,
+            WakeMode::OnClick => self.work_call.is_some(),
+            _ => function.workload.daily_job.is_some(),
+        };
+        self.observe_mode(mode, has_work, tick);
 
         let frozen = if function.plan.sleep.freezes {
             Some(function.live.freezing.track_pods(&function.pods, tick))
@@ -308,7 +325,7 @@ impl TrackedFunction {
         let mut uses = Uses::of_traffic(usage, tick);
 
         if let Some(job) = &workload.daily_job
-            && mode != WakeMode::Off
+            && !mode.is_off()
         {
             uses.add_ongoing(Reason::DailyJob(Arc::clone(job)));
         }
@@ -369,6 +386,12 @@ impl TrackedFunction {
         }
     }
 
+    /// Returns the settings of the function's group, or else its own.
+    pub(crate) fn settings(&mut self, now: DateTime<Utc>) -> SleepSettings {
+        self.group_settings
+            .unwrap_or_else(|| self.own_settings(now))
+    }
+
     /// Returns the settings that the function's own annotations and hold give at this time.
     pub(crate) fn own_settings(&mut self, now: DateTime<Utc>) -> SleepSettings {
         let outcome = self.schedule_outcome(now);
@@ -418,16 +441,16 @@ impl TrackedFunction {
         used_at.until(now).min(since_start)
     }
 
-    fn observe_mode(&mut self, mode: WakeMode, has_daily_job: bool, now: Tick) {
+    fn observe_mode(&mut self, mode: WakeMode, has_work: bool, now: Tick) {
         let observed = self.observed_mode.get_or_insert(ObservedMode {
             mode,
-            has_daily_job,
+            has_work,
             since: Tick::NEVER,
         });
 
-        if observed.mode != mode || observed.has_daily_job != has_daily_job {
+        if observed.mode != mode || observed.has_work != has_work {
             observed.mode = mode;
-            observed.has_daily_job = has_daily_job;
+            observed.has_work = has_work;
             observed.since = now;
             self.is_sleep_in_force = false;
             if mode.is_off() {
@@ -436,15 +459,22 @@ impl TrackedFunction {
         }
     }
 
-    /// Returns whether the function's hold or daily Job wakes a dependency that is off by `mode`.
+    /// Returns whether the function's hold or work wakes a dependency that is off by `mode`.
     pub(crate) fn overrules(&self, mode: WakeMode) -> bool {
         self.observed_mode.is_some_and(|observed| {
-            observed.mode == WakeMode::Held || (observed.has_daily_job && mode == WakeMode::OnClick)
+            observed.mode == WakeMode::Held || (observed.has_work && mode == WakeMode::OnClick)
         })
     }
 
     /// Applies the last [`Self::end_timeout`] and an `Off` period to an input that has all its uses.
     pub(crate) fn expire_uses(&self, input: &mut ScaleInput<'_>, now: Moment) {
+        let tick = Tick::of(now.at);
+        if let Some(observed) = self.observed_mode
+            && observed.mode.is_off()
+        {
+            self.expire_uses_while_off(input, observed, tick);
+        }
+
         // A sleep that is older than this gateway may have followed a request that it never saw.
         let recorded = match self.group_settings {
             Some(settings) => settings.asleep_since,
@@ -456,14 +486,27 @@ impl TrackedFunction {
             input.end_timeout(ago);
         }
 
-        let now = Tick::of(now.at);
         if let Some(ended_at) = self.timeout_ended_at {
-            input.end_timeout(ended_at.until(now));
+            input.end_timeout(ended_at.until(tick));
         }
-        if let Some(observed) = self.observed_mode
-            && observed.mode.is_off()
+    }
+
+    /// Drops all use by programs, and then adds the calls of work.
+    fn expire_uses_while_off(&self, input: &mut ScaleInput<'_>, observed: ObservedMode, now: Tick) {
+        let ongoing_traffic = input
+            .uses
+            .only(|reason| reason.is_traffic() && *reason != Reason::Call);
+        input.ignore_use(observed.since.until(now));
+
+        if observed.has_work
+            && let Some(call) = &self.work_call
         {
-            input.ignore_use(observed.since.until(now));
+            input.uses.append(ongoing_traffic);
+            if call.target == self.function.id {
+                input
+                    .uses
+                    .add_ended(Reason::CalledForWork, Some(call.at.until(now)));
+            }
         }
     }
 
@@ -612,14 +655,6 @@ fn present_hold(function: &Function, now: DateTime<Utc>) -> Option<CalendarState
         mode: WakeMode::Held,
         until: Some(until),
     })
-}
-
-/// Returns the time since an event, or `None` if it has never happened.
-pub(crate) fn age(event: Tick, now: Tick) -> Option<Duration> {
-    if event == Tick::NEVER {
-        return None;
-    }
-    Some(event.until(now))
 }
 
 /// Returns the time between two readings of the wall clock; zero if the clock was set back.

@@ -6,7 +6,7 @@
 use serde_json::json;
 use slimfaas_api_server_model::ObjectKey;
 
-use crate::application::{Component, NAMESPACE, namespace_key};
+use crate::application::{Component, NAMESPACE, name_of, namespace_key};
 use crate::invariants::{Checked, daily_runs};
 use crate::timeline::Millis;
 use crate::world::{Disturbance, SleepWorld};
@@ -40,7 +40,12 @@ pub(crate) async fn follow(world: &mut SleepWorld) -> Checked {
             expected.push("first");
         }
         expected.push("second");
-        run_until(world, start + 6 * MINUTE + MINUTE / 2).await?;
+        let end = start + 6 * MINUTE + MINUTE / 2;
+        if day == day_off && mode == "OnClick" {
+            run_with_calling_jobs(world, end).await?;
+        } else {
+            run_until(world, end).await?;
+        }
         daily_runs::check(&world.cluster, &expected)?;
 
         if day == day_off && mode == "OnClick" {
@@ -76,6 +81,18 @@ fn install(world: &mut SleepWorld, day_off: &str, mode: &str) {
 
 async fn run_until(world: &mut SleepWorld, end: Millis) -> Checked {
     while world.time.now < end {
+        world.step().await?;
+    }
+    Ok(())
+}
+
+/// Lets each Job call the group until it ends. During `OnClick`, its start alone wakes nothing.
+async fn run_with_calling_jobs(world: &mut SleepWorld, end: Millis) -> Checked {
+    while world.time.now < end {
+        match world.cluster.api.all("jobs").first() {
+            Some(job) => world.call_as_job(name_of(job)),
+            None => world.callers.hang_up(),
+        }
         world.step().await?;
     }
     Ok(())

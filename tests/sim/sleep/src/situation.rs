@@ -7,6 +7,8 @@ use crate::application::Component;
 pub enum GroupSituation {
     /// The first release of a member never becomes ready.
     FailedRollout,
+    /// A Job never gets a pod.
+    StuckJob,
     /// A pod computes for many idle timeouts.
     Busy,
     /// Argo CD starts a Deployment with an exclusive claim after its stop.
@@ -24,7 +26,7 @@ pub enum GroupSituation {
 }
 
 impl GroupSituation {
-    const ALL: [Self; 8] = [
+    const ALL: [Self; 9] = [
         Self::FailedRollout,
         Self::Busy,
         Self::UndoneStop,
@@ -33,6 +35,7 @@ impl GroupSituation {
         Self::Held,
         Self::RequestedSleep,
         Self::Idle,
+        Self::StuckJob,
     ];
 
     /// Returns the situation of a seed that ends in 3 or 9.

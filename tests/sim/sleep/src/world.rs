@@ -7,7 +7,10 @@ use chrono::{DateTime, SecondsFormat};
 use serde_json::{Value, json};
 use slimfaas_api_server_model::ObjectKey;
 use slimfaas_config::Config;
+use slimfaas_model::function::FunctionId;
 use slimfaas_platform::clock::{self, Instant, Tick};
+use slimfaas_registry::waits::WorkloadWait;
+use slimfaas_registry::wake::Wake;
 use tokio::task::JoinSet;
 
 use crate::application::{self, GROUP_ANNOTATION, NAMESPACE, NAMESPACE_LABEL, name_of};
@@ -235,6 +238,27 @@ impl SleepWorld {
     pub(crate) fn call_until(&mut self, ends: Millis) {
         self.callers
             .call(ends, &self.cluster, &self.gateways, &mut self.time);
+    }
+
+    /// Keeps a call of a Job open, and tells all gateways of it, as the one that holds it would.
+    pub(crate) fn call_as_job(&mut self, job: &str) {
+        let wait = WorkloadWait {
+            caller: FunctionId::new(NAMESPACE, job),
+            target: FunctionId::new(NAMESPACE, application::Component::Web.name()),
+            blocks_start: false,
+            is_work: true,
+        };
+        for gateway in self.gateways.values() {
+            let now = Tick::of(clock::now());
+            gateway.registry.record_wait(&wait, now);
+            if let Some(web) = gateway.web().filter(|web| web.live.decision().is_off()) {
+                gateway.wake.wake(&web, now);
+            }
+        }
+
+        if self.callers.in_use_since().is_none() {
+            self.call_until(Millis::MAX);
+        }
     }
 
     /// Asks one of the gateways to hold the group awake.

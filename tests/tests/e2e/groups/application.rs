@@ -217,7 +217,7 @@ impl Application<'_> {
         for member in self.replicas().unwrap_or_default().keys() {
             let function = format!("{member}.{}", self.fixture.namespace);
             text += &section(
-                &format!("why {member}"),
+                &format!("why --verbose {member}"),
                 self.installation.slimfaas(&["why", "--verbose", &function]),
             );
         }

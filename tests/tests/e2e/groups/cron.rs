@@ -56,17 +56,15 @@ pub(super) fn daily_jobs_run_on_time_and_missed_runs_are_skipped(
     wait_suspension(app, "daily", false)?;
     wait_suspension(app, "hourly", true)?;
 
-    // This Job opens no connection, and still wakes the group.
+    // Outside of `OnClick`, a daily Job wakes the group without a connection, and an awake group
+    // runs its frequent CronJobs too.
+    app.annotate(&["SlimFaas/Schedule-"])?;
     create(
         app,
         "nightly",
         &next_minute().format("%M %H * * *").to_string(),
     )?;
     app.wait_awake(&replicas)?;
-    wait_suspension(app, "hourly", true)?;
-
-    // Outside of `OnClick`, an awake group runs its frequent CronJobs too.
-    app.annotate(&["SlimFaas/Schedule-"])?;
     wait_suspension(app, "hourly", false)?;
     app.fixture.kubectl(&["delete", "cronjob", "nightly"])?;
 

@@ -29,7 +29,7 @@ pub(super) struct Installation {
     pub(super) served: Vec<Fixture>,
     /// The namespace of Traefik and the client pod, which the gateways do not serve.
     pub(super) outside: Fixture,
-    _release: LabelledRelease,
+    release: LabelledRelease,
     /// The namespace of the gateways. It owns the agents and the cluster's lock, so it drops last.
     pub(super) gateway: Fixture,
     /// Address of Traefik's Service.
@@ -96,12 +96,19 @@ impl Installation {
         Ok(Some(Self {
             served,
             outside,
-            _release: release,
+            release,
             gateway,
             ingress,
             programs,
             cli: tools::gateway_binary()?,
         }))
+    }
+
+    /// Creates a further namespace that the gateways serve, but Traefik does not.
+    pub(super) fn add_namespace(&self, test: &str, name: &str) -> Result<Fixture> {
+        let fixture = create_namespace(test, name)?;
+        self.release.join(&fixture)?;
+        Ok(fixture)
     }
 
     /// Runs a command in the client pod, and returns its standard output.

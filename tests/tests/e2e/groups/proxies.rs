@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use slimfaas_tests::http1::{Answer, Connection, status_of};
+use slimfaas_tests::http1::{Answer, Connection};
 use slimfaas_tests::wait::Wait;
 
 use super::application::Application;
-use super::tabs::{NAVIGATION, ON_CLICK, PRESS};
+use super::tabs::{NAVIGATION, ON_CLICK, PRESS, ensure_pressed};
 use crate::e2e::cluster::TIMEOUT;
 
 /// The command of the proxy in each copy of the scenario.
@@ -50,8 +50,7 @@ fn wake_by_a_get_and_a_post(app: &Application<'_>) -> Result<()> {
 fn wake_by_the_button(app: &Application<'_>) -> Result<()> {
     const RELOAD: Duration = Duration::from_secs(1);
 
-    let pressed = send(app, "HEAD", PRESS)?.head()?;
-    ensure!(status_of(&pressed)? == 204, "{pressed}");
+    ensure_pressed(&send(app, "HEAD", PRESS)?.head()?)?;
 
     let load = || send(app, "GET", NAVIGATION)?.answer();
     ensure!(is_waiting_page(&load()?), "expected the waiting page");

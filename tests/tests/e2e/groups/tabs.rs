@@ -1,11 +1,11 @@
 //! A forgotten tab behind an ingress, and the button of an `OnClick` period. The suite
 //! `applications` has the same with Chromium.
 
-use anyhow::{Context, Result, ensure};
-use serde_json::Value;
+use anyhow::{Result, ensure};
 use slimfaas_tests::http1::{Connection, status_of};
 
 use super::application::{Application, IDLE};
+use super::savings;
 use super::usage::{WEB, wait_explained};
 use crate::e2e::cluster::{TIMEOUT, wait};
 
@@ -35,11 +35,7 @@ pub(super) fn only_the_button_wakes_the_group(app: &Application<'_>) -> Result<(
     })?;
     app.form_group(IDLE)?;
     wait("the report advises OnClick", TIMEOUT, || {
-        let report = app.installation.slimfaas(&["report", "--output=json"])?;
-        let report: Value = serde_json::from_str(&report)?;
-        let mut groups = report["Groups"].as_array().into_iter().flatten();
-        let group = groups.find(|group| group["Name"] == app.name);
-        let causes = &group.context("the report lacks the group")?["KeptAwakeBy"];
+        let causes = savings::report(app)?["KeptAwakeBy"].take();
         ensure!(
             causes[0]["Remedy"].to_string().contains("OnClick"),
             "{causes}"
@@ -59,10 +55,17 @@ pub(super) fn only_the_button_wakes_the_group(app: &Application<'_>) -> Result<(
     check(app, "GET /", "user-agent: Uptime-Kuma/2.0\r\n", 200)?;
     ensure!(app.replicas()?["web"] == 0, "woken without the button");
 
-    check(app, "HEAD /shop/cart", PRESS, 204)?;
+    ensure_pressed(&send(app, "HEAD /shop/cart", PRESS)?.head()?)?;
     app.wait_awake(&replicas)?;
     app.wait_serving("/shop/cart")?;
     wait_explained(app, "Held awake")
+}
+
+/// Fails unless this is the head of the response to a successful press of the button.
+pub(super) fn ensure_pressed(head: &str) -> Result<()> {
+    let is_starting = head.to_lowercase().contains("slimfaas-state: starting");
+    ensure!(is_starting && status_of(head)? == 503, "{head}");
+    Ok(())
 }
 
 /// Sends a request through Traefik.

@@ -42,7 +42,22 @@ pub(super) fn a_job_of_five_timeouts_finishes_once(app: &Application<'_>) -> Res
     app.deploy(&[REDIS])?;
     wait("the broker's Service works", TIMEOUT, || log(app).map(Some))?;
     app.deploy(&[&worker(system.worker)])?;
+    check_job_finishes(app, system)
+}
 
+/// The probe starts an interpreter, which takes far more CPU time than a busy pod needs.
+pub(super) fn an_exec_probe_is_no_work(app: &Application<'_>) -> Result<()> {
+    const PROBE: &str = "livenessProbe: {periodSeconds: 5, timeoutSeconds: 60, exec: {command: \
+        [python-groups, -m, celery, --app=computing, inspect, ping, --timeout=30]}}";
+
+    let [_, celery, _] = &JOB_SYSTEMS;
+    app.deploy(&[REDIS])?;
+    wait("the broker's Service works", TIMEOUT, || log(app).map(Some))?;
+    app.deploy(&[&format!("{}          {PROBE}\n", worker(celery.worker))])?;
+    check_job_finishes(app, celery)
+}
+
+fn check_job_finishes(app: &Application<'_>, system: &JobSystem) -> Result<()> {
     shell(app, "deployment/worker", system.submit)?;
     wait("the job starts", TIMEOUT, || {
         Ok((log(app)? == "started").then_some(()))

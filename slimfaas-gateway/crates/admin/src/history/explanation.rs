@@ -17,6 +17,7 @@ use slimfaas_scaler::explain::{
 use slimfaas_store::Store;
 
 use super::History;
+use super::reading_time;
 
 impl History {
     /// Returns the state of a function and the reason for it.
@@ -68,7 +69,7 @@ impl History {
     fn explain_scaling(&self, function: &Function, detail: ReasonDetail) -> Explanation {
         let now = clock::now();
         let calls = function.live.calls.total();
-        let reasons = ReasonList::of_function(function);
+        let reasons = ReasonList::of_function(function, reading_time());
 
         // The reasons name these conflicts already.
         let mut problems = function.problems.to_vec();
@@ -95,6 +96,7 @@ impl History {
             problems: &problems,
             reasons: reasons.summarize(detail),
             has_obstacle,
+            rollout: function.workload.rollout,
             replicas_requested: function.replicas_requested,
             replicas_ready: function.replicas_up(),
             start_step: function.live.start.reached().and_then(next_step),

@@ -21,6 +21,7 @@ use slimfaas_scaler::gitops;
 use slimfaas_scaler::preview::{OUTBOUND_WORK_ADVICE, may_have_outbound_work};
 
 use super::explanation::long_drain_left;
+use super::reading_time;
 use super::{History, last_wake};
 
 /// Maximum number of members that one sentence names.
@@ -77,7 +78,7 @@ impl History {
             .map(|member| self.explain(member, detail))
             .collect();
         let overviews = member_overviews(members, &explanations);
-        let reasons = ReasonList::of_group(members);
+        let reasons = ReasonList::of_group(members, reading_time());
         let outlook = outlook(members, &explanations, &reasons, detail);
 
         let mut group = GroupOverview {

@@ -7,9 +7,10 @@ use chrono::DateTime;
 use slimfaas_model::example::{UseExample, UseState};
 use slimfaas_model::scaling::schedule::WakeMode;
 use slimfaas_registry::view::Function;
-use slimfaas_scaler::explain::{age_of, present_example};
+use slimfaas_scaler::explain::present_example;
 
 use super::History;
+use super::reading_time;
 
 /// Age from which a status shows a request as open, so that short ones cause no writes.
 const LASTING: Duration = Duration::from_secs(10);
@@ -25,7 +26,7 @@ impl History {
         for function in view.iter() {
             let mut present = counted_example(function);
             if let Some(example) = &mut present
-                && age_of(example) < LASTING
+                && reading_time().age_of(example) < LASTING
             {
                 example.state = UseState::Ended;
             }
@@ -73,5 +74,5 @@ fn counted_example(function: &Function) -> Option<UseExample> {
     if function.replicas_requested == 0 || is_always_up || !follows_use {
         return None;
     }
-    present_example(function)
+    present_example(function, reading_time())
 }

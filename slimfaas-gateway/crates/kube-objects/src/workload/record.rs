@@ -10,6 +10,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::ConfigMap;
 use serde::{Deserialize, Serialize};
 use slimfaas_model::function::FunctionId;
+use slimfaas_model::resources::Resources;
 use slimfaas_model::scaling::group::ForcedStop;
 use slimfaas_model::scaling::operator::FieldValue;
 
@@ -106,6 +107,9 @@ pub struct SleepRecord {
     /// The cause of the stop, if it was forced.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub forced: Option<ForcedStop>,
+    /// The requests of one replica from before the sleep, for the report.
+    #[serde(default, skip_serializing_if = "Resources::is_zero")]
+    pub requests: Resources,
     /// The only generation of the object to which the scale-down can apply.
     pub generation: Option<i64>,
 }

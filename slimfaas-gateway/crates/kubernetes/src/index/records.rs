@@ -111,6 +111,7 @@ pub(crate) enum WriteSubject {
 pub(crate) struct GroupJobs {
     pub(crate) running: Option<Arc<str>>,
     pub(crate) daily: Option<Arc<str>>,
+    pub(crate) stuck: Option<Arc<str>>,
     pub(crate) skipped: Vec<Arc<str>>,
 }
 
@@ -169,6 +170,7 @@ pub(super) fn workload_state(
         terminating_until,
         running_job: jobs.running,
         daily_job: jobs.daily,
+        stuck_job: jobs.stuck,
         skipped_cron_jobs: jobs.skipped,
         unmanaged_owners: unmanaged_owners.cloned().unwrap_or_default(),
         failed_write: failed_write.cloned(),

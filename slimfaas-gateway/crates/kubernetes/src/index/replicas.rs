@@ -11,6 +11,7 @@ use slimfaas_model::failure::StartFailure;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::plan::ReleaseConflict;
 use slimfaas_model::resources::FunctionResources;
+use slimfaas_model::resources::Resources;
 use slimfaas_registry::start::StartPhase;
 
 use super::failures::closed_port;
@@ -136,7 +137,15 @@ impl<'a> FunctionReplicas<'a> {
             return FunctionResources::default();
         };
 
-        let per_replica = workload.function.as_ref().map(|parts| parts.requests);
+        // A LimitRange or a sidecar adds to the template. A frozen pod may have less.
+        let of_template = workload.function.as_ref().map(|parts| parts.requests);
+        let of_pods = self.iter().map(|pod| pod.facts.total_requests);
+        let before_sleep = workload.record.as_ref().and_then(|record| record.sleep);
+        let per_replica = of_pods
+            .chain(of_template)
+            .chain(before_sleep.map(|sleep| sleep.requests))
+            .reduce(Resources::max_of_each);
+
         let released = self.resizable().map(|(_, requests)| requests.released());
         let mut serving = self.iter().filter(|pod| pod.facts.can_serve());
 

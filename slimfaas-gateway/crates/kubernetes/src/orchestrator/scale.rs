@@ -184,8 +184,11 @@ impl KubeOrchestrator {
         let spec = &function.spec;
         let gateway = &self.options.namespace;
         let now = clock::utc().timestamp();
-        let record =
+        let mut record =
             record_rules::record_for_sleep(workload, spec, gateway, scaling.to, forced, now);
+        if let Some(sleep) = &mut record.sleep {
+            sleep.requests = function.resources.per_replica;
+        }
 
         let client = self.background_client();
         let object = SleepObject::of_workload(workload);
@@ -280,8 +283,7 @@ impl KubeOrchestrator {
         } else {
             self.publish_replicas(workload, scaling);
         }
-        self.events
-            .scaled(about, scaling.from, scaling.to, &scaling.reason);
+        self.events.scaled(about, scaling);
         Ok(())
     }
 

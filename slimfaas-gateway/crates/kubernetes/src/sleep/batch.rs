@@ -1,7 +1,8 @@
 //! The Jobs and CronJobs of groups. Pure.
 //!
-//! A Job delays the stop. A CronJob that is due at most once a day runs on time, except during
-//! `Off`. Any other is also suspended during sleep and `OnClick`. Missed runs are skipped.
+//! A running Job delays the stop until its end, and a stuck one for an hour. A CronJob that is due
+//! at most once a day runs on time, except during `Off`. Any other is also suspended during sleep
+//! and `OnClick`. Missed runs are skipped.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,6 +16,7 @@ use slimfaas_config::annotations::NamespaceAnnotations;
 use slimfaas_kube_objects::bounds;
 use slimfaas_kube_objects::kinds::{SleepKind, StopMethod};
 use slimfaas_kube_objects::object::{FIELD_MANAGER, Uid};
+use slimfaas_kube_objects::pod::PodFacts;
 use slimfaas_kube_objects::workload::writers::Declarations;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::scaling::group::{GroupId, GroupPhase};
@@ -32,6 +34,37 @@ const LATE_MINUTES_MAX: i64 = 5;
 /// Age from which a run is reported as missed. The scaler needs a moment to notice the end of `Off`.
 const REPORT_DELAY_SECONDS: i64 = 2;
 
+/// Time for which a Job without a running pod still counts as running, in seconds. Its next pod may
+/// be starting. The back-off of a crash loop soon exceeds this.
+const POD_GAP_SECONDS: i64 = 60;
+
+/// A Job that is neither finished nor suspended.
+pub(crate) struct UnfinishedJob {
+    pub(crate) object: BatchObject,
+    /// The last time at which it had a running pod or was new, in Unix seconds.
+    active_at: i64,
+}
+
+impl UnfinishedJob {
+    pub(crate) fn new(object: BatchObject) -> Self {
+        Self {
+            active_at: object.created_at,
+            object,
+        }
+    }
+
+    /// Notes whether one of the Job's `pods` runs.
+    pub(crate) fn observe<'a>(&mut self, mut pods: impl Iterator<Item = &'a PodFacts>, now: i64) {
+        if pods.any(|pod| pod.has_running_container) {
+            self.active_at = now;
+        }
+    }
+
+    pub(crate) fn is_stuck(&self, now: i64) -> bool {
+        now - self.active_at > POD_GAP_SECONDS
+    }
+}
+
 /// A Job or a CronJob, with the parts of its pod template that decide its group.
 #[derive(Clone, Debug)]
 pub(crate) struct BatchObject {
@@ -39,6 +72,8 @@ pub(crate) struct BatchObject {
     pub(crate) id: FunctionId,
     /// The CronJob of a Job, or the operator of a CronJob.
     pub(crate) controller: Option<Uid>,
+    /// Time of its creation, in Unix seconds.
+    created_at: i64,
     annotations: BTreeMap<String, String>,
     is_infrastructure: bool,
 }
@@ -56,13 +91,16 @@ impl BatchObject {
             uid: object.uid()?.into(),
             id: FunctionId::new(&object.namespace()?, &object.name_any()),
             controller: controller.map(|owner| owner.uid.as_str().into()),
+            created_at: object
+                .creation_timestamp()
+                .map_or(0, |time| time.0.as_second()),
             annotations: annotations::relevant(&pod.annotations.unwrap_or_default()),
             is_infrastructure: annotations::is_infrastructure(&pod.labels.unwrap_or_default()),
         })
     }
 
     /// Converts a Job, unless it is finished or suspended.
-    pub(crate) fn of_running_job(job: &Job) -> Option<Self> {
+    pub(crate) fn of_unfinished_job(job: &Job) -> Option<Self> {
         let spec = job.spec.as_ref()?;
         let is_finished = job
             .status
@@ -132,7 +170,7 @@ impl CronJobGroup {
         calendar: CalendarState,
         schedules: &[&Schedule],
     ) -> Self {
-        // A daily Job or a release resumes no frequent CronJob, whose Jobs would delay the stop.
+        // A Job's call or a release resumes no frequent CronJob, whose Jobs would delay the stop.
         if calendar.mode.is_off() {
             phase = GroupPhase::Asleep;
         }
@@ -471,9 +509,32 @@ mod tests {
                 "status": {"conditions": [{"type": condition, "status": "True"}]},
             });
 
-            let job = BatchObject::of_running_job(&decoded(&object));
+            let job = BatchObject::of_unfinished_job(&decoded(&object));
             let group = job.and_then(|job| job.group(&namespace));
             assert_eq!(group.is_some(), expected, "{spec} {condition}");
+        }
+    }
+
+    #[test]
+    fn a_job_is_stuck_a_minute_after_its_last_running_container() {
+        let job =
+            json!({"metadata": {"uid": "u", "namespace": "shop", "name": "report"}, "spec": {}});
+        let job = BatchObject::of_unfinished_job(&decoded(&job)).unwrap();
+        let waiting = json!({"name": "main", "state": {"waiting": {"reason": "ImagePullBackOff"}}});
+        let running = json!({"name": "main", "state": {"running": {}}});
+
+        for (container, stuck_from) in [(waiting, 61), (running, 1061)] {
+            let pod = json!({
+                "metadata": {"uid": "p", "namespace": "shop", "name": "report-1"},
+                "spec": {"containers": [{"name": "main"}]},
+                "status": {"containerStatuses": [container]},
+            });
+            let pod = PodFacts::of(&decoded(&pod)).unwrap();
+            let mut job = UnfinishedJob::new(job.clone());
+
+            job.observe([&pod].into_iter(), 1000);
+
+            assert!(!job.is_stuck(stuck_from - 1) && job.is_stuck(stuck_from));
         }
     }
 
@@ -497,7 +558,7 @@ mod tests {
                 object["metadata"]["deletionTimestamp"] = json!(time);
             }
 
-            let job = BatchObject::of_running_job(&decoded(&object));
+            let job = BatchObject::of_unfinished_job(&decoded(&object));
             assert_eq!(job.is_some(), expected, "{failed} {deleted_at:?}");
         }
     }

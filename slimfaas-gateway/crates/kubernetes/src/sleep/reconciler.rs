@@ -20,7 +20,7 @@ use parking_lot::RwLockWriteGuard;
 use slimfaas_kube_objects::bounds;
 use slimfaas_kube_objects::client::RequestError;
 use slimfaas_kube_objects::kinds::{self, SleepKind};
-use slimfaas_kube_objects::object::Uid;
+use slimfaas_kube_objects::object::{JOB, PodOwner, Uid};
 use slimfaas_kube_objects::watches;
 use slimfaas_kube_objects::watches::WatchNotice;
 use slimfaas_kube_objects::workload::Workload;
@@ -39,7 +39,7 @@ use self::queues::SleepQueues;
 use self::rollout_tracker::RolloutTracker;
 use self::stop_tracker::StopTracker;
 use super::autoscalers::{self, AutoscalerGoal};
-use super::batch::{BatchObject, CronJobFacts, CronJobGroup};
+use super::batch::{BatchObject, CronJobFacts, CronJobGroup, UnfinishedJob};
 use super::client::{OrphanedRecords, SleepClient};
 use super::grace_period;
 use super::overlap::{self, Overlap};
@@ -70,7 +70,7 @@ const MESSAGE_BYTES_MAX: usize = 600;
 const SKIPPED_NAMES_MAX: usize = 8;
 
 enum BatchChange {
-    RunningJob(BatchObject),
+    UnfinishedJob(BatchObject),
     CronJob(Box<CronJobFacts>),
     Notice(WatchNotice),
 }
@@ -81,13 +81,13 @@ impl Charged for BatchChange {
             Self::CronJob(facts) => {
                 FactPurpose::of_sleeper(SleepKind::CronJob, &facts.object.id.name)
             }
-            Self::RunningJob(_) | Self::Notice(_) => FactPurpose::Evaluation,
+            Self::UnfinishedJob(_) | Self::Notice(_) => FactPurpose::Evaluation,
         }
     }
 
     fn bytes(&self) -> usize {
         match self {
-            Self::RunningJob(job) => bounds::weight(job),
+            Self::UnfinishedJob(job) => bounds::weight(job),
             Self::CronJob(facts) => bounds::weight(facts),
             Self::Notice(_) => 0,
         }
@@ -96,7 +96,7 @@ impl Charged for BatchChange {
 
 struct SleepReconciler {
     kube: Arc<KubeOrchestrator>,
-    running_jobs: BTreeMap<Uid, BatchObject>,
+    unfinished_jobs: BTreeMap<Uid, UnfinishedJob>,
     cron_jobs: BTreeMap<Uid, CronJobFacts>,
     /// The state of each group that has members and CronJobs, in this pass.
     groups: BTreeMap<GroupId, CronJobGroup>,
@@ -122,7 +122,7 @@ pub(crate) async fn run(kube: Arc<KubeOrchestrator>, mut end: Watch) {
         echoes: EchoTrackers::default(),
         stops: StopTracker::default(),
         orphans: BTreeMap::new(),
-        running_jobs: BTreeMap::new(),
+        unfinished_jobs: BTreeMap::new(),
         cron_jobs: BTreeMap::new(),
         groups: BTreeMap::new(),
         rollouts: BTreeMap::new(),
@@ -177,7 +177,7 @@ fn watch_batch(kube: &KubeOrchestrator) -> SelectAll<BoxStream<'static, BatchCha
     changes.push(kube.intake.follow(
         watches::api(&kube.clients.background, &scope),
         watches::config(),
-        |job| BatchObject::of_running_job(&job).map(BatchChange::RunningJob),
+        |job| BatchObject::of_unfinished_job(&job).map(BatchChange::UnfinishedJob),
         BatchChange::Notice,
     ));
 
@@ -197,15 +197,20 @@ fn watch_batch(kube: &KubeOrchestrator) -> SelectAll<BoxStream<'static, BatchCha
 impl SleepReconciler {
     fn apply(&mut self, change: BatchChange) {
         match change {
-            BatchChange::RunningJob(job) if self.would_be_skipped(&job) => {}
-            BatchChange::RunningJob(job) => {
-                self.running_jobs.insert(Uid::clone(&job.uid), job);
+            BatchChange::UnfinishedJob(job) if self.would_be_skipped(&job) => {}
+            BatchChange::UnfinishedJob(job) => {
+                if let Some(known) = self.unfinished_jobs.get_mut(&job.uid) {
+                    known.object = job;
+                } else {
+                    let uid = Uid::clone(&job.uid);
+                    self.unfinished_jobs.insert(uid, UnfinishedJob::new(job));
+                }
             }
             BatchChange::CronJob(facts) => {
                 self.cron_jobs.insert(Uid::clone(&facts.object.uid), *facts);
             }
             BatchChange::Notice(WatchNotice::Gone(uid)) => {
-                self.running_jobs.remove(&uid);
+                self.unfinished_jobs.remove(&uid);
                 self.cron_jobs.remove(&uid);
             }
             // The watches in `jobs` report the failures for the same resources.
@@ -232,6 +237,7 @@ impl SleepReconciler {
 
         let outcomes = self.follow_rollouts(&kube.index(), now);
         self.stops.observe(&kube.index(), now);
+        self.observe_jobs(&kube.index());
         self.observe_cron_jobs(&kube.index());
         self.publish_findings(&outcomes, now);
 
@@ -282,6 +288,13 @@ impl SleepReconciler {
         let mut outcomes = Vec::new();
 
         for (workload, spec) in index.workloads.with_specs() {
+            if workload.replicas_requested == 0 && workload.observed_template.no_fallback {
+                let outcome = TemplateRecord {
+                    no_fallback: false,
+                    ..workload.observed_template
+                };
+                outcomes.push((Uid::clone(&workload.uid), outcome));
+            }
             if spec.is_none() || !RolloutTracker::is_needed(workload) {
                 continue;
             }
@@ -299,7 +312,7 @@ impl SleepReconciler {
             let has_failed = outcome.failed == Some(workload.template);
             if has_failed && !tracker.is_failure_reported && self.kube.is_leader() {
                 tracker.is_failure_reported = true;
-                tracing::warn!(function = %workload.id, "rollout failed; keeping the workload up");
+                tracing::warn!(function = %workload.id, "rollout failed");
                 self.kube
                     .events
                     .rollout_failed(workload.reference(), failure.as_ref());
@@ -444,6 +457,15 @@ impl SleepReconciler {
         writes
     }
 
+    fn observe_jobs(&mut self, index: &Index) {
+        let now = clock::utc().timestamp();
+        for job in self.unfinished_jobs.values_mut() {
+            let id = &job.object.id;
+            let owner = PodOwner::new(&id.namespace, JOB, &id.name);
+            job.observe(index.pods.owned_by(&owner), now);
+        }
+    }
+
     /// Reads the record of each CronJob, and the state of its group.
     fn observe_cron_jobs(&mut self, index: &Index) {
         let mut unread = self.kube.registry.view().groups();
@@ -463,11 +485,16 @@ impl SleepReconciler {
 
     fn collect_jobs(&self, index: &Index, now: i64) -> BTreeMap<GroupId, GroupJobs> {
         let mut groups = BTreeMap::<_, GroupJobs>::new();
-        for job in self.running_jobs.values() {
+        for unfinished in self.unfinished_jobs.values() {
+            let job = &unfinished.object;
             let Some(group) = group_of(job, index) else {
                 continue;
             };
             let jobs = groups.entry(group).or_default();
+            if unfinished.is_stuck(now) {
+                jobs.stuck = Some(Arc::clone(&job.id.name));
+                continue;
+            }
             jobs.running = Some(Arc::clone(&job.id.name));
 
             let owner = job

@@ -168,6 +168,18 @@ fn harm_of_stopping(input: &PlanInput<'_>, workload: WorkloadTraits<'_>) -> Opti
     }
 }
 
+/// Returns the loss of data that would prevent a stop without `SlimFaas/SafeToStop`.
+pub(super) fn accepted_loss(input: &PlanInput<'_>) -> Option<DataLoss> {
+    let workload = input.workload?;
+    if !input.spec.is_safe_to_stop {
+        None
+    } else if workload.lifecycle.deletes_claims {
+        Some(DataLoss::ClaimsDeleted)
+    } else {
+        pod_data_loss(input.spec, workload)
+    }
+}
+
 fn further_risks(spec: &FunctionSpec, workload: WorkloadTraits<'_>) -> Vec<FurtherRisk> {
     let mut risks = Vec::new();
     if may_be_cluster(spec, workload) {

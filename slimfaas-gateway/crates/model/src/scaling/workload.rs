@@ -49,10 +49,12 @@ pub struct WorkloadState {
     pub has_http_probe: bool,
     /// The namespace has NetworkPolicies, or they cannot be read.
     pub has_network_policies: bool,
-    /// Name of an unfinished Job of the member's group.
+    /// Name of a Job of the member's group that has a running pod, or has just had one.
     pub running_job: Option<Arc<str>>,
     /// Name of such a Job whose CronJob is due at most once a day. It wakes the group.
     pub daily_job: Option<Arc<str>>,
+    /// Name of any other unfinished Job of the group, such as one whose image is missing.
+    pub stuck_job: Option<Arc<str>>,
     /// Names of the group's CronJobs that have missed a run in their present suspension.
     pub skipped_cron_jobs: Vec<Arc<str>>,
     /// Kinds and names of the objects in the group's namespace whose pods no gateway can stop.

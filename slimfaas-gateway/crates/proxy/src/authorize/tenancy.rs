@@ -144,6 +144,7 @@ mod tests {
     fn pod(namespace: &str, is_ingress: bool) -> PeerPod {
         PeerPod {
             workload: FunctionId::new(namespace, "web"),
+            job: None,
             trust: Trust::Trusted,
             is_ingress,
         }

@@ -97,6 +97,7 @@ pub(super) fn renew_wait(connection: &Connection, target: &FunctionId) -> WaitVe
         caller: workload,
         target: target.id.clone(),
         blocks_start,
+        is_work: false,
     };
     publish(&gateway.registry, wait);
 
@@ -117,6 +118,7 @@ pub(super) async fn report_relay(connection: &Connection, target: &FunctionId) -
                 caller: workload,
                 target: target.clone(),
                 blocks_start: false,
+                is_work: false,
             };
             publish(&connection.gateway().registry, wait);
         }
@@ -124,7 +126,7 @@ pub(super) async fn report_relay(connection: &Connection, target: &FunctionId) -
     }
 }
 
-fn publish(registry: &Registry, wait: WorkloadWait) {
+pub(super) fn publish(registry: &Registry, wait: WorkloadWait) {
     if wait.caller != wait.target {
         registry.record_wait(&wait, Tick::of(clock::now()));
         registry.unsent_waits.push(wait);
@@ -198,7 +200,10 @@ fn stays_up(member: &Function) -> bool {
     let decision = member.live.decision();
     match (member.group_phase(), &decision.reason) {
         (None | Some(GroupPhase::Starting | GroupPhase::Awake), _)
-        | (Some(GroupPhase::Stopping), Reason::StopsAfter(_) | Reason::RunningJob(_))
+        | (
+            Some(GroupPhase::Stopping),
+            Reason::StopsAfter(_) | Reason::RunningJob(_) | Reason::StuckJob(_),
+        )
         | (_, Reason::Frozen) => false,
         (Some(GroupPhase::Stopping | GroupPhase::Idle | GroupPhase::Asleep), _) => {
             decision.wants_replicas()
@@ -285,6 +290,7 @@ mod tests {
                 caller: id(caller),
                 target: id(target),
                 blocks_start: true,
+                is_work: false,
             };
             registry.record_wait(&wait, NOW);
         }

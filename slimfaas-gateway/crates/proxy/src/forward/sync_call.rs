@@ -20,6 +20,7 @@ use super::web::affinity::{Placement, Session};
 use super::web::mount::Mount;
 use super::web::no_wake::{self, PassiveReason};
 use super::web::{self, waiting_page, wake_button};
+use super::work_call;
 use crate::authorize::call::AuthorizedCall;
 use crate::authorize::service::is_further_port;
 use crate::client::request_body::{BodyLimits, ClientBody, RequestBody};
@@ -77,6 +78,7 @@ pub(crate) async fn serve(
         // A WebSocket may outlast the load under which it began.
         if function.live.examples.is_due(at) || head.extensions.get::<OnUpgrade>().is_some() {
             outcome.sample(&describe_request(head.method.as_str(), call.path.as_str()));
+            work_call::record(&connection, function);
         }
     }
 
@@ -96,15 +98,21 @@ pub(crate) async fn serve(
     }
     let body = RequestBody::new(body, body_limits);
 
-    let may_get_page = waiting_page::applies(function) && !connection.role(function).is_inside();
+    let may_get_page = waiting_page::applies(function)
+        && !connection.role(function).is_inside()
+        && !work_call::needs_no_click(&connection, function);
     if may_get_page && wake_button::is_pressed(&head) {
         let held = hold_for_visitor(function).await;
+        // As with the page, a healthy start must not count among the function's errors.
+        if held.is_ok() {
+            outcome.function = None;
+        }
         return outcome.answer_or_reject(held.map(|()| wake_button::accepted()));
     }
 
     // A browser waits only briefly for a sleeping function, and then gets the waiting page.
     let mut cold_start = None;
-    if may_get_page && web::is_navigation(&head) {
+    if may_get_page && web::is_navigation(&head) && !web::may_be_login_check(&head) {
         // Boxed to keep the future of other calls small.
         match Box::pin(waiting_page::wait(gateway, function, &mut outcome.trace)).await {
             Ok(ready) => {

@@ -10,7 +10,7 @@ use slimfaas_platform::clock::{self, Instant, Tick};
 use slimfaas_registry::start::{ColdStart, StartReceipt};
 use slimfaas_registry::view::Function;
 
-use super::held_caller;
+use super::{held_caller, work_call};
 use crate::authorize::role::CallerRole;
 use crate::context::connection::{Connection, IDENTIFY_INTERVAL};
 use crate::context::gateway::Gateway;
@@ -87,15 +87,23 @@ pub(super) async fn wait_as_caller(
 ) -> Result<Ready, Rejection> {
     let gateway = connection.gateway();
     let policy = WakePolicy::for_call(&gateway.limits, function);
-    let has_roles = function.spec.group.is_some() || connection.pod_client().is_some();
+    let awaits_click = function.live.decision().awaits_click();
+    let has_roles =
+        function.spec.group.is_some() || connection.pod_client().is_some() || awaits_click;
 
     // The local mode identifies a caller only on demand.
     if has_roles && connection.known_caller().is_none() {
         connection.workload().await;
     }
 
+    if awaits_click && work_call::is_in_doubt(connection, function) {
+        let _waiting = WaitingRequest::enter_as(SlotUse::Passive, function, policy.waiting_max)?;
+        work_call::await_evidence(connection, function).await;
+    }
+
     tokio::select! {
-        biased; // an endpoint ends any wait
+        biased; // the scaler must know of work before the wake, and an endpoint ends any wait
+        never = work_call::keep_recording(connection, function) => match never {},
         result = wait(gateway, function, policy, has_roles.then_some(connection)) => result,
         () = held_caller::until_circular(connection, &function.id) => Err(Rejection::CircularWait),
     }
@@ -107,7 +115,7 @@ async fn wait(
     policy: WakePolicy,
     caller: Option<&Connection>,
 ) -> Result<Ready, Rejection> {
-    check_not_stopped(function)?;
+    check_wakeable(function, caller)?;
 
     let had_endpoints = !function.endpoints.is_empty();
     let wait_started = clock::now();
@@ -178,7 +186,7 @@ async fn until_serving(
             return Ok(current);
         }
 
-        check_not_stopped(&current)?;
+        check_wakeable(&current, caller)?;
         if policy.fails_fast && current.live.start.progress().is_broken {
             return Err(Rejection::StartFailed);
         }
@@ -188,20 +196,28 @@ async fn until_serving(
             });
         }
 
-        match role {
-            CallerRole::Outsider | CallerRole::Insider => changed.await,
-            CallerRole::Unidentified | CallerRole::Member => {
-                let _ = tokio::time::timeout(IDENTIFY_INTERVAL, changed).await;
-            }
+        // No change tells a call that is still off that its Job or hold has ended meanwhile.
+        let is_settled = matches!(role, CallerRole::Outsider | CallerRole::Insider)
+            && !current.live.decision().is_off();
+        if is_settled {
+            changed.await;
+        } else {
+            let _ = tokio::time::timeout(IDENTIFY_INTERVAL, changed).await;
         }
     }
 }
 
-pub(super) fn check_not_stopped(function: &Function) -> Result<(), Rejection> {
+/// Rejects a call unless it may start the function, or wait for its start.
+pub(super) fn check_wakeable(
+    function: &Function,
+    caller: Option<&Connection>,
+) -> Result<(), Rejection> {
     if function.spec.pause == Some(Pause::Stopped) {
         return Err(Rejection::Paused);
     }
-    if function.live.decision().is_off() {
+    if function.live.decision().is_off()
+        && !caller.is_some_and(|caller| work_call::needs_no_click(caller, function))
+    {
         return Err(Rejection::ScheduledOff);
     }
     Ok(())

@@ -6,7 +6,7 @@ use slimfaas_model::status::WakingRequest;
 use slimfaas_platform::clock;
 use slimfaas_registry::view::Function;
 
-use super::wake::{check_not_stopped, is_up};
+use super::wake::{check_wakeable, is_up};
 use crate::context::connection::Connection;
 
 /// Maximum number of characters that are kept of a method with its path, and of a user agent.
@@ -19,7 +19,8 @@ pub(crate) fn record(
     function: &Function,
     describe: impl FnOnce() -> String,
 ) {
-    if function.is_awake() || is_up(function) || check_not_stopped(function).is_err() {
+    if function.is_awake() || is_up(function) || check_wakeable(function, Some(connection)).is_err()
+    {
         return;
     }
 

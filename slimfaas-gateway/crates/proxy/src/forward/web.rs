@@ -14,7 +14,15 @@ pub(crate) mod no_wake;
 pub(crate) mod waiting_page;
 pub(crate) mod wake_button;
 
-use http::{Method, header, request};
+use http::{Method, Version, header, request};
+
+/// Headers in which proxies tell a login service which page a visitor has asked for.
+const ORIGINAL_URL_HEADERS: [&str; 4] = [
+    "x-original-uri",          // the documentation of nginx's `auth_request`
+    "x-original-url",          // ingress-nginx
+    "x-forwarded-uri",         // Traefik and Caddy
+    "x-auth-request-redirect", // the documentation of oauth2-proxy
+];
 
 /// Returns whether a browser loads a page with this request. Without TLS, browsers send no fetch
 /// metadata, but they send `Upgrade-Insecure-Requests` only with navigations.
@@ -32,6 +40,15 @@ pub(crate) fn is_navigation(head: &request::Parts) -> bool {
         None => headers.contains_key(header::UPGRADE_INSECURE_REQUESTS),
     };
     navigates && accepts_html(accept.as_bytes())
+}
+
+/// Returns whether a proxy may ask with this request whether its visitor is signed in.
+///
+/// Such a subrequest has the browser's headers, but the browser never sees its response: nginx turns
+/// the waiting page into an error 500. No browser speaks HTTP/1.0, which is nginx's default.
+pub(crate) fn may_be_login_check(head: &request::Parts) -> bool {
+    let mut names = ORIGINAL_URL_HEADERS.into_iter();
+    head.version == Version::HTTP_10 || names.any(|name| head.headers.contains_key(name))
 }
 
 /// Returns whether a value of `Accept` names HTML. The wildcards of API clients do not count.

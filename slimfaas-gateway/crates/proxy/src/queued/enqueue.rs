@@ -37,6 +37,7 @@ use crate::client::shares::Destination;
 use crate::context::connection::Connection;
 use crate::context::gateway::Gateway;
 use crate::context::trace;
+use crate::forward::work_call;
 use crate::rejection::Rejection;
 use crate::response::body::Body;
 use crate::response::outcome::RequestOutcome;
@@ -299,6 +300,9 @@ fn prepare<'a>(
     // The function starts while the call is being stored, unless the call is delayed.
     if option_headers.delay.is_none() {
         outcome.record_activity(&function);
+        if !function.is_awake() {
+            work_call::record(&outcome.connection, &function);
+        }
     }
 
     let payer = outcome.connection.gateway().payer(call.client);

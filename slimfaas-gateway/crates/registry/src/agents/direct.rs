@@ -174,6 +174,25 @@ impl DirectTraffic {
         callers
     }
 
+    /// Returns the workloads that have caused the latest use of each of `pods`, with its time.
+    pub(crate) fn latest_callers(&self, pods: &[Pod]) -> Vec<(FunctionId, Tick)> {
+        let reports = self.pods.lock();
+        let mut callers = Vec::new();
+        for (at, report) in pods.iter().filter_map(|pod| reports.get(&*pod.name)) {
+            let Some(used_at) = used_at(*at, report) else {
+                continue;
+            };
+            let names = report
+                .callers
+                .iter()
+                .filter_map(|name| name.split_once('/'));
+            for (namespace, name) in names {
+                callers.push((FunctionId::new(namespace, name), used_at));
+            }
+        }
+        callers
+    }
+
     /// Returns whether the pod of this name has accepted a connection of any caller.
     pub fn has_answered(&self, pod: &str) -> bool {
         let reports = self.pods.lock();

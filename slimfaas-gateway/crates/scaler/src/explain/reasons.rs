@@ -10,7 +10,7 @@ use slimfaas_model::example::{UseExample, UseState};
 use slimfaas_model::keep_up::KeepUpSetting;
 use slimfaas_model::plan::{Conflict, PreventedStop};
 use slimfaas_model::spec::FunctionSpec;
-use slimfaas_platform::clock::{self, Tick};
+use slimfaas_platform::clock::Tick;
 use slimfaas_registry::decision::{
     Decision, Reason, ReasonEffect, ReasonScope, ReasonTerm, UpReason,
 };
@@ -78,6 +78,8 @@ fn clause(reason: &Reason, spec: &FunctionSpec, it: &str) -> String {
             member.name
         ),
         Reason::RunningJob(job) | Reason::DailyJob(job) => format!("the Job {job} is running"),
+        Reason::StuckJob(job) => format!("the Job {job} is unfinished, and has no running pod"),
+        Reason::CalledForWork => format!("a running Job or a held group has called {it}"),
     }
 }
 
@@ -120,6 +122,22 @@ pub enum ReasonDetail {
     Requests,
 }
 
+/// The moment at which reasons are read, on both clocks.
+#[derive(Clone, Copy)]
+pub struct ReadingTime {
+    /// The time on the monotonic clock.
+    pub tick: Tick,
+    /// The time on the wall clock, in Unix milliseconds.
+    pub unix_millis: u64,
+}
+
+impl ReadingTime {
+    /// Returns the time for which an example has been in its state.
+    pub fn age_of(self, example: &UseExample) -> Duration {
+        Duration::from_millis(self.unix_millis.saturating_sub(example.at))
+    }
+}
+
 /// The subject of a [`ReasonList`].
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ListSubject {
@@ -136,6 +154,7 @@ pub struct ListedReason<'a> {
     /// The reason, whose times count from the creation of its list.
     pub up: UpReason,
     subject: ListSubject,
+    now: ReadingTime,
 }
 
 /// The reasons for which a function or a group is up at this moment, the strongest first.
@@ -154,8 +173,8 @@ pub struct ReasonSummary {
 
 impl<'a> ReasonList<'a> {
     /// Lists the reasons that a function or a member itself has.
-    pub fn of_function(function: &'a Function) -> Self {
-        let mut list = Self::of([function], ListSubject::Workload);
+    pub fn of_function(function: &'a Function, now: ReadingTime) -> Self {
+        let mut list = Self::of([function], ListSubject::Workload, now);
 
         // Such a reason keeps no replica that the minimum would not keep.
         let minimum = function.live.planned().keep_up.replicas;
@@ -167,19 +186,23 @@ impl<'a> ReasonList<'a> {
     }
 
     /// Lists the reasons of all `members`. Those that concern the whole group come first.
-    pub fn of_group(members: &'a [Arc<Function>]) -> Self {
-        Self::of(members.iter().map(AsRef::as_ref), ListSubject::Group)
+    pub fn of_group(members: &'a [Arc<Function>], now: ReadingTime) -> Self {
+        Self::of(members.iter().map(AsRef::as_ref), ListSubject::Group, now)
     }
 
-    fn of(functions: impl IntoIterator<Item = &'a Function>, subject: ListSubject) -> Self {
-        let now = Tick::of(clock::now());
+    fn of(
+        functions: impl IntoIterator<Item = &'a Function>,
+        subject: ListSubject,
+        now: ReadingTime,
+    ) -> Self {
         let mut entries = Vec::new();
         for function in functions {
-            for up in present_reasons(function, now) {
+            for up in present_reasons(function, now.tick) {
                 entries.push(ListedReason {
                     function,
                     up,
                     subject,
+                    now,
                 });
             }
         }
@@ -312,19 +335,14 @@ fn present_reasons(function: &Function, now: Tick) -> Vec<UpReason> {
 }
 
 /// Returns the request or connection that best explains the traffic of a function, if any counts.
-pub fn present_example(function: &Function) -> Option<UseExample> {
+pub fn present_example(function: &Function, now: ReadingTime) -> Option<UseExample> {
     let live = &function.live;
     let timeout = live.planned().idle_timeout;
 
-    let direct = live.direct.example(&function.pods, Tick::of(clock::now()));
+    let direct = live.direct.example(&function.pods, now.tick);
     let all = live.examples.overall().into_iter().chain(direct);
-    all.filter(|example| example.state == UseState::Open || age_of(example) < timeout)
+    all.filter(|example| example.state == UseState::Open || now.age_of(example) < timeout)
         .max_by_key(UseExample::relevance)
-}
-
-/// Returns the time for which an example has been in its state.
-pub fn age_of(example: &UseExample) -> Duration {
-    Duration::from_millis(clock::unix_millis().saturating_sub(example.at))
 }
 
 impl ListedReason<'_> {
@@ -335,9 +353,10 @@ impl ListedReason<'_> {
             || self.up.reason.job().is_some()
     }
 
-    /// Returns whether the member keeps its pods for good, while the rest of its group sleeps.
+    /// Returns whether the member keeps its pods while the rest of its group sleeps.
     pub fn stays_up_alone(&self) -> bool {
-        !self.keeps_all_up() && self.up.term == ReasonTerm::Indefinite
+        let lasts = matches!(self.up.term, ReasonTerm::Indefinite | ReasonTerm::AtMost(_));
+        lasts && !self.keeps_all_up()
     }
 
     /// Returns whether the reason prevents the sleep that the inactivity timeout would bring.
@@ -427,7 +446,7 @@ impl ListedReason<'_> {
     }
 
     fn describe_last_call(&self, detail: ReasonDetail) -> String {
-        let example = present_example(self.function);
+        let example = present_example(self.function, self.now);
         let mut text = format!("Last request {} ago", span(self.up.age.unwrap_or_default()));
 
         let request = example.as_ref().map_or("", |example| &example.request);
@@ -446,17 +465,17 @@ impl ListedReason<'_> {
     }
 
     fn describe_traffic(&self, detail: ReasonDetail) -> String {
-        let (state, amount) = count_traffic(self.function);
+        let (state, amount) = count_traffic(self.function, self.now.tick);
         let mut text = match self.subject {
             ListSubject::Workload => format!("{}: {amount}.", super::capitalized(state)),
             ListSubject::Group => format!("{} is {state}: {amount}.", self.name()),
         };
 
         if detail == ReasonDetail::Requests
-            && let Some(example) = present_example(self.function)
+            && let Some(example) = present_example(self.function, self.now)
             && example.state == UseState::Open
         {
-            let age = span(age_of(&example));
+            let age = span(self.now.age_of(&example));
             text += &format!(" Open for {age}: {}.", example.client());
         }
 
@@ -472,8 +491,8 @@ impl ListedReason<'_> {
 }
 
 /// Returns a word for the present traffic of a function, and its amount.
-fn count_traffic(function: &Function) -> (&'static str, String) {
-    let usage = function.usage(Tick::of(clock::now()));
+fn count_traffic(function: &Function, now: Tick) -> (&'static str, String) {
+    let usage = function.usage(now);
     let in_flight = usage.calls.in_flight;
 
     let example = function.live.examples.overall();

@@ -49,6 +49,7 @@ fn function(requested: u32, ready: u32, decision: &Decision) -> ExplainInput<'_>
         start_step: None,
         reasons: None,
         has_obstacle: false,
+        rollout: Rollout::Complete,
         was_called: false,
         frozen: None,
         stop_blocker: None,
@@ -396,4 +397,16 @@ fn a_summary_changes_with_neither_time_nor_traffic() {
     let idle = decision(0, Reason::Idle, None);
     let asleep = summarize(&function(0, 0, &idle));
     assert_eq!(asleep.text, "Asleep. Wakes on the next request.");
+}
+
+#[test]
+fn a_failed_rollout_stays_visible_during_sleep() {
+    let idle = decision(0, Reason::Idle, None);
+    let mut input = function(0, 0, &idle);
+    input.rollout = Rollout::Failed;
+
+    let explanation = explain(&input);
+
+    assert_eq!(explanation.state, Attention);
+    assert!(explanation.text.starts_with("Its last rollout has failed"));
 }

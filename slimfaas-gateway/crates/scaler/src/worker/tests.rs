@@ -38,6 +38,8 @@ struct MemoryOrchestrator {
     /// The autoscaler of all functions.
     autoscaler: Mutex<Option<Arc<Autoscaler>>>,
     workloads: Mutex<BTreeMap<&'static str, WorkloadState>>,
+    /// The names of the running Jobs.
+    jobs: Mutex<Vec<&'static str>>,
 }
 
 #[derive(Clone, Copy)]
@@ -79,6 +81,10 @@ impl Orchestrator for MemoryOrchestrator {
     fn dependency_ready(&self, _function: &FunctionId, name: &Dependency) -> Option<bool> {
         let (Dependency::Workload(name) | Dependency::Process(name)) = name;
         self.others.lock().get(name).copied()
+    }
+
+    fn is_running_job(&self, job: &FunctionId) -> bool {
+        self.jobs.lock().contains(&&*job.name)
     }
 }
 
@@ -211,6 +217,7 @@ fn start_with_fault(
         registry: Arc::clone(&registry),
         began,
         asked: Mutex::default(),
+        jobs: Mutex::default(),
         refusals: AtomicU32::new(0),
         fault,
         others: Mutex::default(),

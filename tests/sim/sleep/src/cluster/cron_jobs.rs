@@ -7,9 +7,12 @@ use slimfaas_api_server_model::{ApiServerModel, ObjectKey};
 use slimfaas_platform::clock;
 
 use super::controllers::children;
-use super::kubelet::is_ready;
+use super::kubelet::{is_ready, ready_status};
 use crate::application::{Component, NAMESPACE, name_of};
 use crate::timeline::{Millis, Timeline};
+
+/// The name of a Job that never gets a pod, and never ends.
+pub(crate) const STUCK_JOB: &str = "stuck";
 
 const SYNC_PERIOD: Millis = 1_000;
 
@@ -29,11 +32,13 @@ impl CronJobController {
 
         // A daily Job needs the web tier, and is deleted when it ends.
         for job in api.all("jobs") {
-            if children(api, "pods", Component::Web)
-                .iter()
-                .any(|pod| is_ready(pod))
+            if name_of(&job) != STUCK_JOB
+                && children(api, "pods", Component::Web)
+                    .iter()
+                    .any(|pod| is_ready(pod))
             {
                 api.remove(&ObjectKey::new("jobs", NAMESPACE, name_of(&job)));
+                api.remove(&ObjectKey::new("pods", NAMESPACE, name_of(&job)));
             }
         }
 
@@ -51,6 +56,7 @@ impl CronJobController {
                 time.count("daily runs");
                 self.daily_runs.push(name.to_owned());
                 api.merge(&ObjectKey::new("jobs", NAMESPACE, name), &job_of(&cron_job));
+                api.merge(&ObjectKey::new("pods", NAMESPACE, name), &pod_of(&cron_job));
             }
         }
     }
@@ -89,4 +95,15 @@ fn job_of(cron_job: &Value) -> Value {
     });
     let spec = &cron_job["spec"]["jobTemplate"]["spec"];
     json!({"metadata": {"ownerReferences": [owner]}, "spec": spec})
+}
+
+/// Returns the running pod of a daily Job. The CronJob, the Job and the pod have one name.
+fn pod_of(cron_job: &Value) -> Value {
+    let owner = json!({"kind": "Job", "name": name_of(cron_job), "controller": true});
+    let template = &cron_job["spec"]["jobTemplate"]["spec"]["template"];
+    json!({
+        "metadata": {"ownerReferences": [owner]},
+        "spec": template["spec"],
+        "status": ready_status("198.19.1.1"),
+    })
 }

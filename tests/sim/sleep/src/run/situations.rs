@@ -1,9 +1,11 @@
 //! Reaches each [`GroupSituation`], and checks that it survives a restart of all gateways.
 
 use serde_json::json;
+use slimfaas_api_server_model::ObjectKey;
 
 use super::{WAKE_TIMEOUT, check_sleep, check_wake, eventually};
-use crate::application::{TIMEOUT_ANNOTATION, namespace_key};
+use crate::application::{Component, NAMESPACE, TIMEOUT_ANNOTATION, namespace_key};
+use crate::cluster::cron_jobs::STUCK_JOB;
 use crate::cluster::kubelet::is_terminating;
 use crate::invariants::restart::GroupShape;
 use crate::invariants::{Checked, busy, consent, violated};
@@ -18,9 +20,18 @@ const HOLD: Millis = 90_000;
 pub(super) async fn follow(world: &mut SleepWorld, situation: GroupSituation) -> Checked {
     world.time.note(format_args!("situation: {situation:?}"));
     match situation {
-        GroupSituation::FailedRollout | GroupSituation::PossibleCluster => {
-            restart_asleep(world).await
+        GroupSituation::FailedRollout => {
+            restart_asleep(world).await?;
+            stop_after_an_hour(world).await
         }
+        GroupSituation::StuckJob => {
+            let template = Component::Report.manifest("v0", Some(1))["spec"]["jobTemplate"].take();
+            let key = ObjectKey::new("jobs", NAMESPACE, STUCK_JOB);
+            world.cluster.api.merge(&key, &template);
+            use_once(world).await?;
+            stop_after_an_hour(world).await
+        }
+        GroupSituation::PossibleCluster => restart_asleep(world).await,
         GroupSituation::Busy => restart_busy(world).await,
         GroupSituation::UndoneStop => {
             eventually(world, WAKE_TIMEOUT, check_undone_stop).await?;
@@ -109,6 +120,29 @@ async fn spin(world: &mut SleepWorld) -> Checked {
     })
     .await?;
     eventually(world, WAKE_TIMEOUT, check_sleep).await
+}
+
+/// Checks that something broken delays a stop for an hour, and that nothing starts again then.
+async fn stop_after_an_hour(world: &mut SleepWorld) -> Checked {
+    world.fast_forward(busy::HOUR - 3 * REACTION_TIME).await?;
+    if check_all_stopped(world).is_ok() {
+        return violated("busy", "a stop has not waited for an hour".to_owned());
+    }
+
+    eventually(world, 6 * REACTION_TIME, check_all_stopped).await?;
+    restart_unchanged(world).await
+}
+
+/// Like [`check_sleep`], without its exception for failed rollouts.
+fn check_all_stopped(world: &mut SleepWorld) -> Checked {
+    check_sleep(world)?;
+
+    for (&component, state) in &world.owner.declared {
+        if state.is_broken() && world.cluster.replicas(component) > 0 {
+            return violated("idle", format!("the failed {component:?} stays up"));
+        }
+    }
+    Ok(())
 }
 
 async fn use_once(world: &mut SleepWorld) -> Checked {

@@ -19,6 +19,9 @@ const TIMELINE_DAYS: u64 = 7;
 /// Maximum size of the encoded ledger. In Base64, it must fit an object of 1 MiB.
 const BYTES_MAX: usize = 740 << 10;
 
+/// The part of that size for the namespaces that no longer have a group.
+const REMOVED_BYTES_MAX: usize = BYTES_MAX / 4;
+
 /// Maximum time between two samples that still counts as observed.
 const GAP_SECS_MAX: u64 = 10;
 
@@ -424,6 +427,8 @@ impl SavingsLedger {
     /// Enforces the size limit, and returns the size. Each namespace gets an equal share of what
     /// the smaller ones leave. Beyond that, it loses its oldest days, and then whole groups.
     pub(super) fn trim(&mut self, now: u64) -> usize {
+        self.trim_removed(now);
+
         let mut namespaces = Vec::from_iter(&mut self.namespaces);
         namespaces.sort_by_cached_key(|(name, records)| Reverse(encoded_size(name, records)));
 
@@ -447,6 +452,26 @@ impl SavingsLedger {
             used += size;
         }
         used
+    }
+
+    /// Forgets the namespaces that have been gone for longest, so that the others keep their days.
+    fn trim_removed(&mut self, now: u64) {
+        let mut removed = Vec::new();
+        for (name, records) in &self.namespaces {
+            let sampled_at = records.values().map(|record| record.sampled_at).max();
+            if let Some(at) = sampled_at.filter(|at| at + DAY_SECS <= now) {
+                removed.push((at, encoded_size(name, records), Arc::clone(name)));
+            }
+        }
+        removed.sort_by_key(|(at, ..)| Reverse(*at));
+
+        let mut used = 0;
+        for (_, size, name) in removed {
+            used += size;
+            if used > REMOVED_BYTES_MAX {
+                self.namespaces.remove(&name);
+            }
+        }
     }
 }
 

@@ -13,6 +13,7 @@ use slimfaas_scaler::explain::{ListedReason, ReasonList, present_example};
 
 use super::ledger::{CauseKind, GroupSample, RecordedCause};
 use crate::history::group;
+use crate::history::reading_time;
 
 /// Maximum length of the details of a cause, in bytes. They may quote the API server.
 const DETAILS_MAX: usize = 300;
@@ -30,7 +31,7 @@ pub(super) fn read(members: &[Arc<Function>]) -> Option<GroupSample> {
         .iter()
         .find_map(|member| member.live.planned().group.clone())?;
 
-    let reasons = ReasonList::of_group(members);
+    let reasons = ReasonList::of_group(members, reading_time());
     let strongest = reasons.entries().first();
     if strongest.is_some_and(|entry| entry.up.reason == Reason::UnknownConnections) {
         return None;
@@ -82,7 +83,7 @@ pub(super) fn requests(members: &[Arc<Function>]) -> Resources {
 fn cause_of(entry: &ListedReason<'_>) -> RecordedCause {
     let reason = &entry.up.reason;
     if reason.is_traffic() {
-        let example = present_example(entry.function);
+        let example = present_example(entry.function, reading_time());
         let (caller, example) = example
             .map(|example| (example.caller, example.request))
             .unwrap_or_default();
@@ -96,7 +97,7 @@ fn cause_of(entry: &ListedReason<'_>) -> RecordedCause {
 
     // The Jobs of one CronJob differ only in a number.
     let mut subject = entry.clause();
-    if let Reason::RunningJob(job) | Reason::DailyJob(job) = reason
+    if let Reason::RunningJob(job) | Reason::StuckJob(job) | Reason::DailyJob(job) = reason
         && let Some((cron_job, number)) = job.rsplit_once('-')
         && number.parse::<u64>().is_ok()
     {
@@ -132,7 +133,7 @@ fn cause_without_client(kind: CauseKind, subject: String, details: &str) -> Reco
 
 /// Names a member that keeps its pods while its group sleeps, with the reason.
 pub(super) fn member_that_stays_up(members: &[Arc<Function>]) -> Option<String> {
-    let reasons = ReasonList::of_group(members);
+    let reasons = ReasonList::of_group(members, reading_time());
     let mut entries = reasons.entries().iter();
     let entry = entries.find(|entry| entry.stays_up_alone())?;
 
@@ -157,6 +158,13 @@ pub(super) fn warnings(members: &[Arc<Function>]) -> Vec<String> {
         }
         for problem in member.problems.iter() {
             warnings.push(format!("{name}: {problem}."));
+        }
+        if let Some(loss) = &member.plan.accepted_loss
+            && member.spec.run_mode.is_dry()
+        {
+            warnings.push(format!(
+                "{name}: SlimFaas/SafeToStop lets each stop reset its data: {loss}."
+            ));
         }
         if member.plan.sleep.claim_risk == ClaimRisk::Possible {
             warnings.push(format!(

@@ -7,6 +7,7 @@
 use http::{HeaderValue, Method, Response, StatusCode, header, request};
 
 use crate::response::body::Body;
+use crate::wire::headers::STATE;
 
 /// The attributes that make an element the button.
 pub(super) const ATTRIBUTES: &str = "onclick=slimfaasWake(this)";
@@ -34,11 +35,13 @@ pub(crate) fn is_pressed(head: &request::Parts) -> bool {
         && !head.headers.contains_key(header::ORIGIN)
 }
 
-/// Returns the response to a successful press, which no cache may take for the application's.
+/// Returns the response to a successful press, which no cache may take for the application's. It is
+/// no 2xx, since a proxy that has passed the press on to a login service would take that for a login.
 pub(crate) fn accepted() -> Response<Body> {
     let mut response = Response::new(Body::empty());
-    *response.status_mut() = StatusCode::NO_CONTENT;
+    *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
     let headers = response.headers_mut();
+    headers.insert(STATE, HeaderValue::from_static("starting"));
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
     response
 }

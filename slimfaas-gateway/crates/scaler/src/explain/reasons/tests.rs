@@ -8,6 +8,7 @@ use tokio::time::advance;
 
 use super::ReasonDetail::{Callers, Lasting, Requests};
 use super::*;
+use slimfaas_platform::clock;
 
 const TIMEOUT: Duration = Duration::from_secs(300);
 
@@ -70,12 +71,12 @@ async fn call(function: &Function, request: &str) {
 }
 
 fn text(function: &Function, detail: ReasonDetail) -> String {
-    let summary = ReasonList::of_function(function).summarize(detail);
+    let summary = ReasonList::of_function(function, reading_time()).summarize(detail);
     summary.map(|summary| summary.text).unwrap_or_default()
 }
 
 fn text_of_group(members: &[Arc<Function>]) -> String {
-    let summary = ReasonList::of_group(members).summarize(Requests);
+    let summary = ReasonList::of_group(members, reading_time()).summarize(Requests);
     summary.map(|summary| summary.text).unwrap_or_default()
 }
 
@@ -218,4 +219,11 @@ async fn time_to_sleep_excludes_the_deadline_of_a_start() {
 
     let expected = "Up because it was woken or scaled up recently. Sleeps in 5 min unless called.";
     assert_eq!(text(&web, Callers), expected);
+}
+
+fn reading_time() -> ReadingTime {
+    ReadingTime {
+        tick: Tick::of(clock::now()),
+        unix_millis: clock::unix_millis(),
+    }
 }

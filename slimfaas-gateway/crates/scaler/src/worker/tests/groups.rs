@@ -101,6 +101,16 @@ impl Running {
         }
     }
 
+    /// Records a call that the proxy has taken for work, and lets a second pass.
+    async fn call_at_work(&self, caller: &str, target: &str) {
+        let target = self.orchestrator.function(target);
+        let now = Tick::of(clock::now());
+        let caller = FunctionId::new("default", caller);
+        target.live.working_callers.note(&caller, now);
+        self.wake.wake(&target, now);
+        pass_seconds(1).await;
+    }
+
     fn serves_outside(&self) -> bool {
         self.orchestrator.function("web").is_serving
     }
@@ -595,50 +605,116 @@ async fn an_on_click_period_stops_a_group_like_an_off_period() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_daily_job_keeps_its_group_up_during_on_click_and_tabs_do_not_prolong_that() {
+async fn a_call_of_a_job_keeps_its_group_up_during_on_click_until_the_job_ends() {
     const MEMBERS: &[&str] = &["api", "db", "web"];
 
     for job_seconds in [1, 1000] {
         let running = woken(&[("db", member_in_mode(WakeMode::OnClick))]).await;
-        running.check_group(GroupPhase::Asleep, &[]);
-
-        set_daily_job(&running, MEMBERS, Some("backup")).await;
+        running.orchestrator.jobs.lock().push("migrate");
+        running.call_at_work("migrate", "web").await;
         running.check_group(GroupPhase::Starting, MEMBERS);
         let web = running.orchestrator.function("web");
         assert!(!web.live.decision().is_off(), "the Job's calls may wait");
 
+        // The connection outlasts the inactivity timeout, and a visitor's tab outlasts the Job.
         running.become_ready(MEMBERS).await;
-        running.call("web");
         web.live.calls.in_flight.enter();
         pass_seconds(job_seconds).await;
         running.check_group(GroupPhase::Awake, MEMBERS);
         assert!(running.serves_outside());
 
-        set_daily_job(&running, MEMBERS, None).await;
+        running.orchestrator.jobs.lock().clear();
+        pass_seconds(6).await;
         running.check_group(GroupPhase::Asleep, &[]);
         assert!(web.live.decision().awaits_click());
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_daily_job_wakes_no_group_during_off() {
-    let running = woken(&[("db", member_in_mode(WakeMode::Off))]).await;
-    set_daily_job(&running, &["api", "db", "web"], Some("backup")).await;
+async fn visitors_do_not_prolong_the_timeout_of_a_jobs_call() {
+    let running = woken(&[("db", member_in_mode(WakeMode::OnClick))]).await;
+    running.orchestrator.jobs.lock().push("export");
+    running.call_at_work("export", "web").await;
+    running.become_ready(&["api", "db", "web"]).await;
+
+    for _ in 0..IDLE.as_secs() + 10 {
+        running.call("web");
+        pass_seconds(1).await;
+    }
     running.check_group(GroupPhase::Asleep, &[]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_daily_job_wakes_a_dependency_during_on_click_but_not_during_off() {
+async fn no_job_wakes_a_group_during_off_or_without_a_call() {
+    for (mode, calls) in [(WakeMode::Off, true), (WakeMode::OnClick, false)] {
+        let running = woken(&[("db", member_in_mode(mode))]).await;
+        running.orchestrator.jobs.lock().push("backup");
+        set_daily_job(&running, &["api", "db", "web"], Some("backup")).await;
+        if calls {
+            running.call_at_work("backup", "web").await;
+        }
+        running.check_group(GroupPhase::Asleep, &[]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_of_a_job_wakes_a_dependency_during_on_click_but_not_during_off() {
     for (mode, replicas) in [(WakeMode::OnClick, 1), (WakeMode::Off, 0)] {
-        let db = FunctionSpec {
-            group: Some("data".into()),
-            ..member_in_mode(mode)
+        let web = FunctionSpec {
+            depends_on: spec("db").depends_on,
+            ..member_in_mode(WakeMode::OnClick)
         };
-        let running = start(&[("web", member("db")), ("db", db)]);
+        let running = start(&[("web", web), ("db", alone_in_mode("db", mode))]);
         pass_seconds(100).await;
 
-        set_daily_job(&running, &["web"], Some("backup")).await;
+        running.orchestrator.jobs.lock().push("backup");
+        running.call_at_work("backup", "web").await;
         assert_eq!(running.orchestrator.requested("db"), replicas, "{mode:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_cycle_of_groups_stays_up_until_the_last_hold_behind_it_ends() {
+    const NAMES: [&str; 4] = ["pr-1", "pr-2", "api", "db"];
+
+    let running = start(&NAMES.map(|name| (name, alone_in_mode(name, WakeMode::OnClick))));
+    pass_seconds(100).await;
+    let replicas = || NAMES.map(|name| running.orchestrator.requested(name));
+
+    // Only a hold makes these calls work.
+    running.call_at_work("pr-1", "api").await;
+    assert_eq!(replicas(), [0, 0, 0, 0]);
+
+    let now = WALL_START.parse::<DateTime<Utc>>().unwrap().timestamp() + 101;
+    for (name, seconds) in [("pr-1", 200), ("pr-2", 400)] {
+        let held = WorkloadState {
+            held_until: Some(now + seconds),
+            ..WorkloadState::default()
+        };
+        running.set_state(name, held);
+    }
+    pass_seconds(1).await;
+
+    for expected in [[1, 1, 1, 1], [0, 1, 1, 1], [0, 0, 0, 0]] {
+        for _ in 0..45 {
+            for (caller, target) in [
+                ("pr-1", "api"),
+                ("pr-2", "api"),
+                ("api", "db"),
+                ("db", "api"),
+            ] {
+                running.call_at_work(caller, target).await;
+            }
+        }
+        assert_eq!(replicas(), expected);
+    }
+}
+
+/// Returns the only member of a group.
+fn alone_in_mode(group: &str, mode: WakeMode) -> FunctionSpec {
+    FunctionSpec {
+        group: Some(group.into()),
+        ..member_in_mode(mode)
     }
 }
 
@@ -945,16 +1021,18 @@ async fn a_dry_run_follows_calls_and_ignores_the_work_of_pods_that_would_be_gone
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_dry_run_serves_calls_while_it_would_be_off_and_counts_a_daily_job() {
+async fn a_dry_run_serves_calls_while_it_would_be_off_and_counts_those_of_a_job() {
     let running = in_dry_run(member_in_mode(WakeMode::OnClick)).await;
     running.call("web");
     pass_seconds(1).await;
     check_dry_run(&running, GroupPhase::Asleep, &["db", "web"]);
 
-    set_daily_job(&running, &["db", "web"], Some("backup")).await;
+    running.orchestrator.jobs.lock().push("backup");
+    running.call_at_work("backup", "web").await;
     check_dry_run(&running, GroupPhase::Awake, &[]);
 
-    set_daily_job(&running, &["db", "web"], None).await;
+    running.orchestrator.jobs.lock().clear();
+    pass_seconds(6).await;
     check_dry_run(&running, GroupPhase::Asleep, &["db", "web"]);
 }
 

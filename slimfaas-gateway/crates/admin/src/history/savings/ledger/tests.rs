@@ -159,6 +159,21 @@ fn a_namespace_with_many_groups_loses_only_its_own_days() {
 }
 
 #[test]
+fn deleted_previews_displace_no_day_of_a_present_group() {
+    let present = office(30);
+    let mut ledger = ledger_of(&present);
+    let preview = office(1);
+    for number in 0..20_000 {
+        let namespace = format!("pr-{number}").into();
+        ledger.entry(&namespace, 0, START).clone_from(&preview);
+    }
+
+    assert!(ledger.trim(present.sampled_at) <= BYTES_MAX);
+
+    assert_eq!(ledger.get("shop", 0).unwrap().to_row(), present.to_row());
+}
+
+#[test]
 fn a_removed_group_keeps_its_real_savings_for_thirty_days() {
     for (is_dry, days, expected_hours) in [(false, 2, 32.0), (true, 2, 0.0), (false, 30, 0.0)] {
         let mut record = office(1);

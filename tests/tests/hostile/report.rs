@@ -156,7 +156,7 @@ fn a_tenant_gets_neither_a_neighbour_nor_a_former_namespace_of_its_name() -> Res
     ensure!(
         report_of(&gateway, "shop")?.kept_awake_by[0]
             .cause
-            .ends_with("monitoring/uptime")
+            .contains("monitoring/uptime-")
     );
     ensure!(report_of(&gateway, "recreated")?.observed_seconds < DAY);
     ensure!(gateway.get("/status-report?namespace=shop")?.status == 404);
@@ -207,7 +207,9 @@ fn three_hundred_namespaces_keep_thirty_days_within_the_charts_memory() -> Resul
 
         ensure!(output.status.success(), "{output:?}");
         let text = String::from_utf8(output.stdout)?;
-        let rows = text.lines().filter(|line| line.contains(" Real "));
+        let rows = text
+            .lines()
+            .filter(|line| line.starts_with("app.preview-") && line.contains(" %"));
         assert_eq!(rows.count(), 300);
     }
 

@@ -200,6 +200,18 @@ fn the_advice_for_a_polled_api_is_on_click() -> Result<()> {
 }
 
 #[test]
+fn why_promises_no_wake_that_a_request_would_not_get() -> Result<()> {
+    let gateway = start(&[
+        member("web", "SlimFaas/NoWake: 'Path:/health',"),
+        function("crash", "exit 3", &timeout(2)),
+    ])?;
+    wait_for(&gateway, "status", "that SlimFaas/NoWake does not list")?;
+
+    ensure!(call(&gateway, "crash")? == 503);
+    wait_for(&gateway, "status", "Its last start failed")
+}
+
+#[test]
 fn a_broken_member_does_not_block_the_others() -> Result<()> {
     let gateway = start(&[member("web", ""), function("mailer", "exit 3", GROUP)])?;
 

@@ -128,7 +128,7 @@ fn broken_function_says_what_to_check() -> Result<()> {
         let history = history(&gateway, "broken")?;
         Ok((history["State"] == "Attention").then_some(history))
     })?;
-    let reason = "Cannot start for 10 s: its process ended with exit code 1; see its output.";
+    let reason = "Cannot start for 10 s: its process ended with exit code 1; see `slimfaas logs`.";
     // The duration in the reason keeps growing.
     let (before, after) = reason.split_once("10 s").context("a duration")?;
     assert!(

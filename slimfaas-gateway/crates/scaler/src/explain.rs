@@ -8,10 +8,12 @@ mod queue;
 mod reasons;
 mod summary;
 
+use std::fmt;
 use std::time::Duration;
 
 use slimfaas_config::plural::counted;
 use slimfaas_model::failure::{FailureSeverity, StartFailure};
+use slimfaas_model::monitor::MonitorRules;
 use slimfaas_model::problem::Problem;
 use slimfaas_model::scaling::freeze::{FrozenPods, MayFreeze};
 use slimfaas_model::scaling::group::SleepAbility;
@@ -21,6 +23,7 @@ use slimfaas_model::service::StopBlocker;
 use slimfaas_model::spec::FunctionSpec;
 pub use slimfaas_model::status::FunctionState;
 use slimfaas_model::time::duration::millis;
+use slimfaas_registry::view::Function;
 
 pub use self::queue::QueueSummary;
 pub use self::reasons::{
@@ -108,6 +111,8 @@ pub struct ExplainInput<'a> {
     pub has_obstacle: bool,
     /// The state of the last release.
     pub rollout: Rollout,
+    /// The effect of a request while the function sleeps.
+    pub wake: NextWake,
     /// The scaler's last decision, and its age. `None`: this orchestrator does not scale, or the
     /// function is new.
     pub decision: Option<(&'a Decision, Duration)>,
@@ -133,6 +138,45 @@ pub struct ExplainInput<'a> {
     pub waiting: u32,
     /// State of the function's queue.
     pub queue: QueueSummary,
+}
+
+/// The effect of a request on a function or a group that sleeps on demand. A later variant has
+/// precedence.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum NextWake {
+    /// Any request wakes it.
+    #[default]
+    ByAnyRequest,
+    /// The requests of listed monitors do not.
+    UnlessListed,
+    /// Its last start has failed, so the next one may too.
+    AfterFailure,
+}
+
+impl NextWake {
+    /// Returns the effect of a request for this function.
+    pub fn of(function: &Function) -> Self {
+        if function.live.start.progress().has_failed {
+            Self::AfterFailure
+        } else if function.spec.web.monitors == MonitorRules::default() {
+            Self::ByAnyRequest
+        } else {
+            Self::UnlessListed
+        }
+    }
+}
+
+impl fmt::Display for NextWake {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::ByAnyRequest => "Wakes on the next request.",
+            Self::UnlessListed => "Wakes on the next request that SlimFaas/NoWake does not list.",
+            Self::AfterFailure => {
+                "Its last start failed. The next request tries again, and `slimfaas why` then \
+                 gives the cause."
+            }
+        })
+    }
 }
 
 /// The cause of the last change of a function's replicas.
@@ -490,7 +534,7 @@ impl ExplainInput<'_> {
         match &self.spec.group {
             Some(group) => format!("{begin} Wakes with its group {group}."),
             None if self.ability() == SleepAbility::Scheduled => begin,
-            None => format!("{begin} Wakes on the next request."),
+            None => format!("{begin} {}", self.wake),
         }
     }
 

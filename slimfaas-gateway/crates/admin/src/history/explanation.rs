@@ -96,6 +96,7 @@ impl History {
             problems: &problems,
             reasons: reasons.summarize(detail),
             has_obstacle,
+            wake: explain::NextWake::of(function),
             rollout: function.workload.rollout,
             replicas_requested: function.replicas_requested,
             replicas_ready: function.replicas_up(),

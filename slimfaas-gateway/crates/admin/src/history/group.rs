@@ -14,8 +14,8 @@ use slimfaas_platform::clock;
 use slimfaas_registry::decision::Reason;
 use slimfaas_registry::view::Function;
 use slimfaas_scaler::explain::{
-    AWAITS_TURN, Concern, Explanation, ListedReason, ReasonDetail, ReasonList, asleep_for, at_most,
-    describe_ability, describe_calendar,
+    AWAITS_TURN, Concern, Explanation, ListedReason, NextWake, ReasonDetail, ReasonList,
+    asleep_for, at_most, describe_ability, describe_calendar,
 };
 use slimfaas_scaler::gitops;
 use slimfaas_scaler::preview::{OUTBOUND_WORK_ADVICE, may_have_outbound_work};
@@ -55,6 +55,7 @@ struct GroupOutlook {
     is_being_restored: bool,
     calendar: CalendarState,
     ability: SleepAbility,
+    wake: NextWake,
 }
 
 impl History {
@@ -280,6 +281,11 @@ fn outlook(
         is_being_restored: members
             .iter()
             .any(|member| member.workload.is_being_restored),
+        wake: members
+            .iter()
+            .map(|member| NextWake::of(member))
+            .max()
+            .unwrap_or_default(),
         is_sleep_requested: members
             .iter()
             .any(|member| member.live.sleep_requested_at().is_some()),
@@ -426,7 +432,7 @@ fn describe_asleep(outlook: &GroupOutlook) -> String {
     if outlook.calendar.mode.is_off() || outlook.ability == SleepAbility::Scheduled {
         return format!("{begin}{still_up}");
     }
-    format!("{begin} Wakes on the next request.{still_up}")
+    format!("{begin} {}{still_up}", outlook.wake)
 }
 
 /// Returns a suffix such as ` Failing: db, web.`, or nothing if no member meets `condition`.

@@ -227,7 +227,7 @@ fn describe(status: ExitStatus, binary: &str) -> String {
         (Some(EXIT_NOT_STARTED), _) => {
             format!("{binary} cannot be started; check that it exists and may be executed")
         }
-        (Some(code), _) => format!("its process ended with exit code {code}; see its output"),
+        (Some(code), _) => format!("its process ended with exit code {code}; see `slimfaas logs`"),
         (None, Some(signal)) => format!("its process was killed by signal {signal}"),
         (None, None) => "its process ended".to_owned(),
     }

@@ -50,6 +50,7 @@ fn function(requested: u32, ready: u32, decision: &Decision) -> ExplainInput<'_>
         reasons: None,
         has_obstacle: false,
         rollout: Rollout::Complete,
+        wake: NextWake::ByAnyRequest,
         was_called: false,
         frozen: None,
         stop_blocker: None,

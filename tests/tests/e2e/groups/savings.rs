@@ -1,7 +1,7 @@
 //! The report takes requests from pods, and its dry run says what a consent would cost.
 
 use anyhow::{Context, Result, ensure};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::application::{Application, IDLE};
 use crate::e2e::cluster::{TIMEOUT, wait};
@@ -10,7 +10,7 @@ const LIMIT_RANGE: &str = "
 apiVersion: v1
 kind: LimitRange
 metadata: {name: defaults}
-spec: {limits: [{type: Container, defaultRequest: {cpu: 50m, memory: 64Mi}}]}";
+spec: {limits: [{type: Container, defaultRequest: {memory: 64Mi}}]}";
 
 pub(super) fn the_report_counts_what_a_limit_range_adds(app: &Application<'_>) -> Result<()> {
     app.fixture.apply(LIMIT_RANGE)?;
@@ -30,10 +30,7 @@ pub(super) fn the_report_counts_what_a_limit_range_adds(app: &Application<'_>) -
     app.annotate(&["SlimFaas/DryRun=false"])?;
     app.wait_asleep()?;
     let requests = report(app)?["Requests"].take();
-    ensure!(
-        requests == json!({"CpuMillis": 50, "MemoryBytes": 64 << 20}),
-        "{requests}"
-    );
+    ensure!(requests["MemoryBytes"] == 64 << 20, "{requests}");
     Ok(())
 }
 

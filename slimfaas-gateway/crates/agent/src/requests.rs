@@ -1,7 +1,8 @@
 //! Decides which of the requests that the kernel has sampled come from monitors. Pure.
 //!
 //! The kernel counts a sampled request as busy, but leaves the time of its use to this module.
-//! Samples may contain credentials, so only the method and the path are reported.
+//! Samples may contain credentials, so only the method, the path and the client's program are
+//! reported.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -10,7 +11,7 @@ use std::time::Duration;
 
 use slimfaas_ebpf::contract::{RequestSlot, SAMPLES_MAX, SAMPLES_PER_CALLER, SampledRequest};
 use slimfaas_model::access::path::RequestPath;
-use slimfaas_model::example::{UseState, describe_request};
+use slimfaas_model::example::{UseState, describe_call};
 use slimfaas_model::monitor::{MonitorRules, SCRAPE_HEADER};
 
 use crate::connections::{CallerCounts, CallerKey, CallerUse, CallerUses, open_count};
@@ -135,8 +136,23 @@ fn describe(head: &[u8]) -> Option<String> {
     let line = head.utf8_chunks().next()?.valid().lines().next()?;
     let (method, target) = line.split_once(' ')?;
     let (path, _rest) = target.split_once([' ', '?', '#'])?;
-    path.starts_with('/')
-        .then(|| describe_request(method, path))
+    if !path.starts_with('/') {
+        return None;
+    }
+
+    // The complete lines of a truncated head are parsed too.
+    let mut fields = [httparse::EMPTY_HEADER; FIELDS_MAX];
+    let user_agent = match httparse::Request::new(&mut fields).parse(head) {
+        Ok(_) => find_field(&fields, "user-agent"),
+        Err(_) => None,
+    };
+    Some(describe_call(method, path, user_agent))
+}
+
+fn find_field<'a>(fields: &[httparse::Header<'a>], name: &str) -> Option<&'a [u8]> {
+    let mut fields = fields.iter();
+    let field = fields.find(|field| field.name.eq_ignore_ascii_case(name))?;
+    Some(field.value)
 }
 
 fn is_monitor(head: &[u8], rules: &MonitorRules) -> bool {
@@ -150,14 +166,11 @@ fn is_monitor(head: &[u8], rules: &MonitorRules) -> bool {
     };
 
     let path = target.split_once('?').map_or(target, |(path, _query)| path);
-    let field = |name: &str| {
-        let found = fields
-            .iter()
-            .find(|field| field.name.eq_ignore_ascii_case(name));
-        found.map(|field| field.value)
-    };
-    let listed = rules.find(|| RequestPath::new(path), || field("user-agent"));
-    listed.is_some() || field(SCRAPE_HEADER).is_some()
+    let listed = rules.find(
+        || RequestPath::new(path),
+        || find_field(&fields, "user-agent"),
+    );
+    listed.is_some() || find_field(&fields, SCRAPE_HEADER).is_some()
 }
 
 #[cfg(test)]
@@ -170,6 +183,12 @@ mod tests {
 
     const CHECK: &str = "GET /health HTTP/1.1\r\n\r\n";
     const VISIT: &str = "GET / HTTP/1.1\r\n\r\n";
+
+    #[test]
+    fn describes_the_program_of_a_truncated_head() {
+        let head = b"GET /?key HTTP/1.1\r\nUser-Agent: Uptime-Kuma/2\r\nCookie: trunc";
+        assert_eq!(describe(head).as_deref(), Some("GET / (Uptime-Kuma)"));
+    }
 
     fn rules() -> MonitorRules {
         MonitorRules {

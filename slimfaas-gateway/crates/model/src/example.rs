@@ -7,7 +7,8 @@ use crate::codec::{self, Codec, Reader, Writer, tagged};
 
 /// Maximum length of the request and of the caller in a [`UseExample`].
 pub const TEXT_BYTES_MAX: usize = 100;
-/// Maximum length of a path segment that is shown. A longer one may be a token, as in a webhook's URL.
+/// Maximum length of a path segment or a program's name that is shown. A longer one may be a token,
+/// as in a webhook's URL.
 const SEGMENT_BYTES_MAX: usize = 16;
 /// Replaces a longer segment.
 const OMITTED: &str = "...";
@@ -30,7 +31,7 @@ pub struct UseExample {
     pub state: UseState,
     /// Start of that state, in Unix milliseconds.
     pub at: u64,
-    /// The result of [`describe_request`]; empty for a connection whose request is not known.
+    /// The result of [`describe_call`]; empty for a connection whose request is not known.
     pub request: String,
     /// The caller, usually as `namespace/workload`; empty if it is not known.
     pub caller: String,
@@ -76,21 +77,20 @@ impl UseExample {
         }
     }
 
-    /// Returns the `Path:` of `SlimFaas/NoWake` that would select the request, unless that is `/`.
-    /// A client chooses the path and an owner copies the result, so it ends before any punctuation
-    /// that a shell or the annotation would interpret.
-    pub fn no_wake_path(&self) -> Option<String> {
-        let ("GET" | "HEAD", path) = self.request.split_once(" /")? else {
+    /// Returns the path of a GET or HEAD request, if an owner can copy it to `SlimFaas/NoWake`. A
+    /// client chooses the path, so it must have nothing that a shell or the annotation interprets.
+    pub fn plain_path(&self) -> Option<&str> {
+        let mut words = self.request.split(' ');
+        let (Some("GET" | "HEAD"), Some(path)) = (words.next(), words.next()) else {
             return None;
         };
 
-        let is_plain = |char: char| char.is_ascii_alphanumeric() || "-._".contains(char);
-        let segments: Vec<_> = path
-            .split('/')
-            .take_while(|segment| !matches!(*segment, "" | "." | ".." | OMITTED))
-            .take_while(|segment| segment.chars().all(is_plain))
-            .collect();
-        (!segments.is_empty()).then(|| format!("/{}", segments.join("/")))
+        let is_plain = |segment: &str| {
+            let is_allowed = |char: char| char.is_ascii_alphanumeric() || "-._".contains(char);
+            !matches!(segment, "" | "." | ".." | OMITTED) && segment.chars().all(is_allowed)
+        };
+        let mut segments = path.strip_prefix('/')?.split('/');
+        segments.all(is_plain).then_some(path)
     }
 }
 
@@ -119,6 +119,29 @@ pub fn describe_request(method: &str, path: &str) -> String {
     format!("{method} {}", Vec::from_iter(segments).join("/"))
 }
 
+/// Like [`describe_request`], with the client's program unless that is a browser: `GET / (curl)`.
+pub fn describe_call(method: &str, path: &str, user_agent: Option<&[u8]>) -> String {
+    let request = describe_request(method, path);
+    match user_agent.and_then(program_of) {
+        Some(program) => format!("{request} ({program})"),
+        None => request,
+    }
+}
+
+/// Returns the first product of a `User-Agent` (RFC 9110, 10.1.5). All browsers begin with
+/// `Mozilla`, as do the monitors and crawlers that name themselves after `compatible;`.
+fn program_of(user_agent: &[u8]) -> Option<&str> {
+    let text = str::from_utf8(user_agent).ok()?;
+    let products = text
+        .split_once("compatible;")
+        .map_or(text, |(_, rest)| rest);
+
+    let is_separator = |char: char| !char.is_ascii_alphanumeric() && !"-._".contains(char);
+    let name = products.trim_start().split(is_separator).next()?;
+    let is_telling = (1..=SEGMENT_BYTES_MAX).contains(&name.len()) && name != "Mozilla";
+    is_telling.then_some(name)
+}
+
 pub(crate) fn printable(text: &str, bytes_max: usize) -> String {
     let printable = text.chars().filter(|char| matches!(char, ' '..='~'));
     printable.take(bytes_max).collect()
@@ -131,16 +154,36 @@ mod tests {
     #[test]
     fn suggests_only_paths_that_are_safe_to_copy() {
         for (method, path, expected) in [
-            ("GET", "/socket.io/", Some("/socket.io")),
+            ("GET", "/socket.io", Some("/socket.io")),
             ("HEAD", "/api/poll", Some("/api/poll")),
-            ("GET", "/ws/6ba7b810-9dad-11d1-80b4/a", Some("/ws")),
-            ("GET", "/a/b,Path:/", Some("/a")),
+            ("GET", "/ws/6ba7b810-9dad-11d1-80b4/a", None),
+            ("GET", "/a/b,Path:/", None),
             ("GET", "/$(reboot)", None),
             ("GET", "/", None),
             ("POST", "/poll", None),
         ] {
-            let example = UseExample::new(UseState::Open, 0, &describe_request(method, path), "");
-            assert_eq!(example.no_wake_path().as_deref(), expected, "{path}");
+            let request = describe_call(method, path, Some(b"curl/8.5.0"));
+            let example = UseExample::new(UseState::Open, 0, &request, "");
+            assert_eq!(example.plain_path(), expected, "{path}");
+        }
+    }
+
+    #[test]
+    fn names_a_program_but_no_browser() {
+        for (user_agent, expected) in [
+            ("Uptime-Kuma/2.0", "GET / (Uptime-Kuma)"),
+            (
+                "Mozilla/5.0+(compatible; UptimeRobot/2.0)",
+                "GET / (UptimeRobot)",
+            ),
+            ("Mozilla/5.0 (X11; Linux x86_64) Firefox/140.0", "GET /"),
+            ("6ba7b810-9dad-11d1-80b4-00c04fd430c8", "GET /"),
+            ("$(reboot)", "GET /"),
+        ] {
+            assert_eq!(
+                describe_call("GET", "/", Some(user_agent.as_bytes())),
+                expected
+            );
         }
     }
 

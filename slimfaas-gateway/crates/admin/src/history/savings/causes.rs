@@ -113,11 +113,10 @@ fn remedy(cause: &RecordedCause) -> Option<String> {
     }
 }
 
-fn health_check(client: &UseExample) -> Option<String> {
-    let path = client.no_wake_path()?;
+fn health_check(client: &UseExample) -> Option<&str> {
+    let path = client.plain_path()?;
     let (_, last_segment) = path.rsplit_once('/')?;
-    let is_whole_path = client.request.ends_with(&path);
-    (is_whole_path && HEALTH_CHECKS.contains(&last_segment)).then_some(path)
+    HEALTH_CHECKS.contains(&last_segment).then_some(path)
 }
 
 #[cfg(test)]
@@ -146,6 +145,7 @@ mod tests {
     fn advises_an_answer_in_place_of_the_application_only_for_a_health_check() {
         for (request, expected) in [
             ("GET /api/healthz", "add Path:/api/healthz to"),
+            ("GET /ping (Uptime-Kuma)", "add Path:/ping to"),
             ("GET /page", "OnClick"),
             ("GET /hello/orders", "OnClick"),
             ("GET /health/records", "OnClick"),

@@ -476,7 +476,7 @@ fn only_a_person_wakes_a_group_that_is_off() -> Result<()> {
     wait_for(
         &gateway,
         "why web -ojson",
-        "keeps it awake. 1 request waits.",
+        "run `slimfaas wake`. 1 request waits.",
     )?;
 
     run(&gateway, "wake shop")?;
@@ -490,6 +490,38 @@ fn only_a_person_wakes_a_group_that_is_off() -> Result<()> {
     })?;
     wait_for_replicas(&gateway, "web", 0)?;
     wait_for_replicas(&gateway, "ledger", 0)
+}
+
+#[test]
+fn a_function_wakes_a_group_during_on_click_only_while_it_is_held() -> Result<()> {
+    let dir = Scratch::new("group-chain")?;
+    let address = dir.path().join("address");
+    let answers = dir.path().join("answers");
+    let keep_calling = format!(
+        "(while sleep 0.2; do curl --silent http://$(cat {})/function/web/hello/front; done >{} &)",
+        address.display(),
+        answers.display()
+    );
+    let gateway = start(&[
+        function("front", &keep_calling, ""),
+        member("web", &always("OnClick")),
+    ])?;
+    std::fs::write(&address, gateway.address.to_string())?;
+    let wait_for_answer = |words: &str| {
+        wait_until(&format!("front gets {words:?}"), LIMIT, || {
+            Ok(std::fs::read_to_string(&answers)?.contains(words))
+        })
+    };
+
+    ensure!(call(&gateway, "front")? == 200);
+    wait_for_answer("scheduled-off")?;
+    ensure!(status(&gateway, "web")?["NumberRequested"] == 0);
+
+    run(&gateway, "wake front --for 1h")?;
+    wait_for_answer("Hello front")?;
+
+    run(&gateway, "wake front --for 1s --no-wait")?;
+    wait_for_replicas(&gateway, "web", 0)
 }
 
 /// The header that the button of the waiting page sends.

@@ -98,7 +98,13 @@ impl Orchestrator for KubeOrchestrator {
         let owner = PodOwner::new(&job.namespace, JOB, &job.name);
         let index = self.index();
         let mut pods = index.pods.owned_by(&owner);
-        pods.any(|pod| pod.stage != Stage::Ended)
+        pods.any(|pod| match pod.stage {
+            Stage::Pending(_) | Stage::Ended => false,
+            // That is the state of one container, and another may still run.
+            Stage::Failing(_) => pod.has_sidecars,
+            // A container connects before the kubelet has reported that it runs.
+            Stage::Scheduled | Stage::Running | Stage::Terminating => true,
+        })
     }
 
     fn start_failure(&self, workload: &FunctionId) -> Option<StartFailure> {
@@ -264,10 +270,6 @@ impl CallerIndex for KubeOrchestrator {
             trust: pod.trust,
             is_ingress: pod.is_ingress,
         })
-    }
-
-    fn is_running_job(&self, job: &FunctionId) -> bool {
-        Orchestrator::is_running_job(self, job)
     }
 
     fn tenant_at(&self, address: IpAddr) -> Option<Tenant> {

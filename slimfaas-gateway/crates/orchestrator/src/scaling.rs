@@ -100,7 +100,7 @@ pub trait Orchestrator: Send + Sync + 'static {
         name: &slimfaas_model::spec::Dependency,
     ) -> Option<bool>;
 
-    /// Returns whether a Job of this name has a pod that has not ended.
+    /// Returns whether a Job of this name has a pod that starts or runs on a node, without failing.
     fn is_running_job(&self, _job: &FunctionId) -> bool {
         false
     }

@@ -6,7 +6,7 @@
 //! - [`accrual`] counts the failures of each endpoint;
 //! - [`repeat`] bridges the time in which a woken proxy has not noticed its backend;
 //! - [`held_caller`] ends the waits that would prevent a start;
-//! - [`work_call`] lets Jobs and held functions wake a function during `OnClick`;
+//! - [`recent_caller`] records the Jobs and functions that call, for `OnClick`;
 //! - [`waking_request`] records the cause of a wake for the history;
 //! - [`exchange`] sends a queued request or an event, whose response no client reads.
 
@@ -14,6 +14,7 @@ pub(crate) mod accrual;
 pub(crate) mod dispatch;
 pub(crate) mod exchange;
 mod held_caller;
+pub(crate) mod recent_caller;
 mod repeat;
 mod retry;
 pub(crate) mod sync_call;
@@ -21,4 +22,3 @@ pub(crate) mod tcp;
 pub(crate) mod wake;
 pub(crate) mod waking_request;
 pub(crate) mod web;
-pub(crate) mod work_call;

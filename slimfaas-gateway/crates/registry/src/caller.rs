@@ -101,11 +101,6 @@ pub trait CallerIndex: Send + Sync + 'static {
         None
     }
 
-    /// Returns whether a Job of this name has a pod that has not ended.
-    fn is_running_job(&self, _job: &FunctionId) -> bool {
-        false
-    }
-
     /// Returns the namespace of the pod with this address, whether or not it is served.
     fn tenant_at(&self, _address: IpAddr) -> Option<Tenant> {
         None

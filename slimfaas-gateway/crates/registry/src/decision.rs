@@ -103,7 +103,10 @@ impl Decision {
             return false;
         }
         let Some(group) = &self.group else {
-            return !self.wants_replicas() || self.reason.is_finishing();
+            // A start may have to wait for a dependency, or for the end of a stop.
+            let mut reasons = self.reasons.iter();
+            let is_needed = reasons.any(|up| up.effect == ReasonEffect::Start);
+            return !is_needed && (!self.wants_replicas() || self.reason.is_finishing());
         };
         match &group.kept_up_by {
             Some(member) => member.reason.is_finishing(),
@@ -298,7 +301,7 @@ pub enum Reason {
     /// The group is not in use, and the Job of this name has no running pod.
     StuckJob(Arc<str>),
     /// During `OnClick`, a running Job or a held function has called, directly or through others.
-    CalledForWork,
+    CalledForJobOrHold,
     /// The Job of this name runs for a CronJob that is due at most once a day.
     DailyJob(Arc<str>),
 }

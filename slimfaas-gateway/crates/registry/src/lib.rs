@@ -18,7 +18,6 @@
 //! - [`wake_timer`]: the duration of each step of a wake;
 //! - [`agents`]: the reports of node agents;
 //! - [`waits`]: the functions whose connections to others are held;
-//! - [`work`]: the calls that count during `OnClick`;
 //! - [`wake`]: the trait that the scaler implements.
 #![deny(missing_docs, clippy::missing_errors_doc)]
 
@@ -45,7 +44,6 @@ pub mod view;
 pub mod waits;
 pub mod wake;
 pub mod wake_timer;
-pub mod work;
 
 pub use caller::{
     CallerIndex, Entrance, IdentityIndex, PeerPod, PolicyOutcome, PolicyQuery, PolicyVerdict,

@@ -51,8 +51,8 @@ pub struct Live {
     pub wake_timer: WakeTimer,
     /// The functions for which its starting pods wait, at any gateway.
     pub awaited_by_start: RecentWorkloads,
-    /// The workloads that have called it for a running Job or a hold, at any gateway.
-    pub working_callers: RecentWorkloads,
+    /// The Jobs, and the functions outside of its group, that have called it through any gateway.
+    pub recent_callers: RecentWorkloads,
     /// Traffic that does not use the gateway's routes.
     pub direct: DirectTraffic,
     /// Freezer states of the pods.

@@ -120,21 +120,19 @@ impl Registry {
         let Some(target) = view.function(&wait.target) else {
             return;
         };
-        if wait.is_work {
-            target.live.working_callers.note(&wait.caller, now);
-        }
+        let caller = view.function(&wait.caller);
 
-        let Some(caller) = view.function(&wait.caller) else {
-            return;
-        };
-        if wait.blocks_start {
+        if wait.blocks_start
+            && let Some(caller) = caller
+        {
             caller.live.awaited_by_start.note(&target.id, now);
         }
-        if caller.shares_group_with(target) {
-            target
-                .live
-                .direct
-                .remember_member(caller.id.name.to_string());
+
+        if caller.is_some_and(|caller| caller.shares_group_with(target)) {
+            let name = wait.caller.name.to_string();
+            target.live.direct.remember_member(name);
+        } else {
+            target.live.recent_callers.note(&wait.caller, now);
         }
     }
 

@@ -3,6 +3,7 @@
 //! A wait is renewed while it lasts, and then expires. It thus outlives a refused connection, so
 //! that every workload in a cycle of waits is refused, on whichever gateway it waits.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -25,7 +26,7 @@ const WORKLOADS_MAX: usize = 32;
 const UNSENT_MAX: usize = 256;
 
 record! {
-    /// A held connection or request of one function to another.
+    /// A connection or request of a function or a Job, which a gateway holds or relays.
     #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
     pub struct WorkloadWait {
         /// The function or Job whose pod waits.
@@ -34,8 +35,6 @@ record! {
         pub target: FunctionId,
         /// The calling pod is not ready yet, so its start may depend on the answer.
         pub blocks_start: bool,
-        /// The caller is a running Job, or acts for one or for a hold.
-        pub is_work: bool,
     }
 }
 
@@ -44,18 +43,26 @@ record! {
 pub struct RecentWorkloads(Mutex<BTreeMap<FunctionId, Tick>>);
 
 impl RecentWorkloads {
-    /// Notes a call, and forgets the workload with the oldest one if there are too many.
+    /// Notes a call. If there are too many workloads, the namespace with the most loses the one with
+    /// the oldest call, so that a tenant cannot displace the callers of another.
     pub fn note(&self, id: &FunctionId, at: Tick) {
         let mut noted = self.0.lock();
         let latest = noted.entry(id.clone()).or_insert(at);
         *latest = at.max(*latest);
-
-        if noted.len() > WORKLOADS_MAX
-            && let Some((oldest, _)) = noted.iter().min_by_key(|(_, at)| **at)
-        {
-            let oldest = oldest.clone();
-            noted.remove(&oldest);
+        if noted.len() <= WORKLOADS_MAX {
+            return;
         }
+
+        let mut counts = BTreeMap::<&str, usize>::new();
+        for id in noted.keys() {
+            *counts.entry(&id.namespace).or_default() += 1;
+        }
+        let (evicted, _) = noted
+            .iter()
+            .max_by_key(|(id, at)| (counts[&*id.namespace], Reverse(**at)))
+            .expect("there are too many workloads");
+        let evicted = evicted.clone();
+        noted.remove(&evicted);
     }
 
     /// Returns the workloads whose wait has not expired.
@@ -66,7 +73,7 @@ impl RecentWorkloads {
     }
 
     /// Returns each workload with the time of its last call.
-    pub(crate) fn with_times(&self) -> BTreeMap<FunctionId, Tick> {
+    pub fn with_times(&self) -> BTreeMap<FunctionId, Tick> {
         self.0.lock().clone()
     }
 
@@ -87,10 +94,15 @@ impl UnsentWaits {
     /// Adds a wait, unless its namespace has as many in the next message as that has room left.
     pub fn push(&self, wait: WorkloadWait) {
         let mut waits = self.waits.lock();
+        if waits.contains(&wait) {
+            return;
+        }
+
         let of_namespace = waits
             .iter()
             .filter(|other| other.caller.namespace == wait.caller.namespace);
-        if waits.len() + of_namespace.count() < UNSENT_MAX && waits.insert(wait) {
+        if waits.len() + of_namespace.count() < UNSENT_MAX {
+            waits.insert(wait);
             self.added.notify_one();
         }
     }
@@ -127,6 +139,19 @@ mod tests {
     }
 
     #[test]
+    fn a_namespace_with_many_callers_displaces_only_its_own() {
+        let recent = RecentWorkloads::default();
+        let migration = FunctionId::new("other", "migration");
+        recent.note(&migration, Tick(1));
+        for number in 0..10 * WORKLOADS_MAX {
+            recent.note(&id(number), Tick(2 + number as u64));
+        }
+
+        assert_eq!(recent.latest().len(), WORKLOADS_MAX);
+        assert!(recent.latest().contains(&migration));
+    }
+
+    #[test]
     fn one_namespace_gets_half_of_a_message() {
         let unsent = UnsentWaits::default();
         for number in 0..=UNSENT_MAX {
@@ -134,7 +159,6 @@ mod tests {
                 caller: id(number),
                 target: id(0),
                 blocks_start: true,
-                is_work: false,
             });
         }
 

@@ -10,7 +10,8 @@ use std::time::Duration;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::problem::Problem;
 use slimfaas_model::scaling::freeze::MayFreeze;
-use slimfaas_model::scaling::group::GroupId;
+use slimfaas_model::scaling::group::{GroupId, SleepAbility};
+use slimfaas_model::scaling::schedule::WakeMode;
 use slimfaas_model::spec::Dependency;
 use slimfaas_orchestrator::Orchestrator;
 use slimfaas_platform::clock::{Instant, Tick};
@@ -18,16 +19,14 @@ use slimfaas_registry::decision::{ReasonEffect, RequestHold};
 use slimfaas_registry::usage::Usage;
 use slimfaas_registry::view::Function;
 
+use crate::call_chain;
 use crate::changes::ScalerRole;
 use crate::decide::{self, Decision, Reason, ScaleInput};
 use crate::depends::{self, Blocker, BlockerKind, DependencyGraph, OwnActivity};
 use crate::group::{self, MemberReadiness, START_RECHECK, WakeProgress};
-use crate::input::WorkCall;
 use crate::input::{self, Moment, SleepSettings, TrackedFunction, group_member};
 use crate::reasons::{KEEP_RECHECK, Uses, age};
 use crate::turns::{StartTurns, TurnDemand};
-use slimfaas_model::scaling::schedule::WakeMode;
-use slimfaas_registry::work;
 
 /// Time without use after which a request for sleep takes effect. Node agents report within it.
 const SLEEP_REQUEST_QUIET: Duration = Duration::from_secs(3);
@@ -327,7 +326,7 @@ impl ScaleAgenda {
     ) -> Option<(Arc<Function>, Decision)> {
         let function = Arc::clone(&self.functions.by_id.get(id)?.function);
         let functions = std::slice::from_ref(&function);
-        self.trace_work(functions, now, orchestrator);
+        self.trace_calls(functions, now, orchestrator);
         self.settle_sleep_request(functions, now, orchestrator);
 
         let input = self.input(&function, now, orchestrator)?;
@@ -359,11 +358,13 @@ impl ScaleAgenda {
         now: Moment,
         orchestrator: &dyn Orchestrator,
     ) -> Vec<(Arc<Function>, Decision)> {
-        let Some(mut tracked) = self.groups.remove(id) else {
+        let Some(tracked) = self.groups.get(id) else {
             return Vec::new();
         };
         let functions = self.functions.share_settings(&tracked.members, now);
-        self.trace_work(&functions, now, orchestrator);
+        self.trace_calls(&functions, now, orchestrator);
+
+        let mut tracked = self.groups.remove(id).expect("the group is tracked");
         self.settle_sleep_request(&functions, now, orchestrator);
 
         let mut members: Vec<_> = functions
@@ -393,8 +394,8 @@ impl ScaleAgenda {
         functions.into_iter().zip(outcome.decisions).collect()
     }
 
-    /// Gives the `members` of a group, or a single function, their latest call that is work.
-    fn trace_work(
+    /// Gives the `members` of a group, or a single function, their latest call that counts during `OnClick`.
+    fn trace_calls(
         &mut self,
         members: &[Arc<Function>],
         now: Moment,
@@ -406,47 +407,23 @@ impl ScaleAgenda {
         let mode = first.map(|tracked| tracked.settings(now.utc).mode());
 
         let latest = if mode == Some(WakeMode::OnClick) {
-            self.latest_work_call(members, Tick::of(now.at), orchestrator)
+            call_chain::latest_counted_call(
+                members,
+                Tick::of(now.at),
+                |id| self.with_group(id),
+                |id| orchestrator.is_running_job(id),
+            )
         } else {
             None
         };
         for member in members {
             if let Some(tracked) = self.functions.by_id.get_mut(&member.id) {
-                tracked.work_call.clone_from(&latest);
+                tracked.counted_call.clone_from(&latest);
             }
         }
     }
 
-    fn latest_work_call(
-        &self,
-        members: &[Arc<Function>],
-        now: Tick,
-        orchestrator: &dyn Orchestrator,
-    ) -> Option<WorkCall> {
-        let with_group = |id: &FunctionId| self.with_group(id);
-        let is_running_job = |id: &FunctionId| orchestrator.is_running_job(id);
-
-        let mut calls = Vec::new();
-        for member in members {
-            // A gateway records only the start of a request, so any that goes on may be work.
-            if member.usage(now).has_requests() {
-                work::renew_relayed_calls(member, now);
-            }
-
-            for call in work::recent_calls(member, now) {
-                if work::is_at_work(&call.caller, now, with_group, is_running_job) {
-                    calls.push(WorkCall {
-                        target: member.id.clone(),
-                        at: call.at,
-                    });
-                }
-            }
-        }
-        calls.into_iter().max_by_key(|call| call.at)
-    }
-
-    /// Returns a function with the other members of its group. A group that is being decided for
-    /// is not tracked at that moment, and so has only that function.
+    /// Returns a function with the other members of its group.
     fn with_group(&self, id: &FunctionId) -> Vec<Arc<Function>> {
         let group = self.functions.group_of(id);
         let members = match group.and_then(|group| self.groups.get(&group)) {
@@ -567,11 +544,11 @@ impl ScaleAgenda {
             decision.reason = Reason::ScheduledOff;
         }
 
-        // No event reports the end of a caller's Job or hold, or that a waiting call is work.
-        let is_called_for_work = tracked.work_call.is_some();
+        // No event reports the end of a caller's Job or hold, or that a waiting call counts.
+        let has_counted_call = tracked.counted_call.is_some();
         let has_refused_calls =
             decision.awaits_click() && tracked.function.usage(tick).waiting() > 0;
-        if is_called_for_work || has_refused_calls {
+        if has_counted_call || has_refused_calls {
             decision.recheck_within(Some(KEEP_RECHECK));
         }
 
@@ -579,8 +556,10 @@ impl ScaleAgenda {
             decision.hold = decision.hold.max(hold_while_off(decision));
         }
 
-        // No event reports that a blocked switch has lasted long enough for a forced stop.
-        if decision.reason == Reason::ServiceObstacle {
+        // No event reports that a blocked switch has lasted long enough to limit the ability.
+        let may_lose_ability =
+            tracked.switch_blocked_since.is_some() && input.ability == SleepAbility::OnDemand;
+        if may_lose_ability || decision.reason == Reason::ServiceObstacle {
             decision.recheck_within(Some(KEEP_RECHECK));
         }
 

@@ -661,10 +661,11 @@ pub fn describe_calendar(calendar: CalendarState, now: u64) -> Option<String> {
     match calendar.mode {
         WakeMode::OnDemand => None,
         WakeMode::OnClick => Some(format!(
-            "Off by its schedule{rest}: its page's button or `slimfaas wake` keeps it awake."
+            "Off by its schedule{rest}, so visitors do not wake it. To start it, press the button \
+             on its page, or run `slimfaas wake`."
         )),
         WakeMode::Off => Some(format!(
-            "Off by its schedule{rest}: only `slimfaas wake` keeps it awake."
+            "Off by its schedule{rest}, so no request wakes it. To start it, run `slimfaas wake`."
         )),
         WakeMode::Awake => Some(format!("Awake by its schedule{rest}.")),
         WakeMode::Held => Some(format!("Held awake{rest}; `slimfaas sleep` ends the hold.")),

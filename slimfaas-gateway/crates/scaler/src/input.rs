@@ -20,6 +20,7 @@ use slimfaas_registry::pod::PodState;
 use slimfaas_registry::usage::Usage;
 use slimfaas_registry::view::Function;
 
+use crate::call_chain::RecentCall;
 use crate::changes::ReplicaChanges;
 use crate::decide::{Reason, ScaleInput, ScheduleAges, StayUp};
 use crate::demand::Needed;
@@ -56,15 +57,16 @@ pub(crate) struct TrackedFunction {
     pub(crate) deadline: Option<Instant>,
     /// The settings of the function's group, which replace its own.
     pub(crate) group_settings: Option<SleepSettings>,
-    /// During `OnClick`, the latest call of the function or its group that is work.
-    pub(crate) work_call: Option<WorkCall>,
+    /// During `OnClick`, the latest call of the function or its group that leads back to a Job or a hold.
+    pub(crate) counted_call: Option<RecentCall>,
     /// The effect of the last decision on the function's dependencies, beyond that of its own use.
     pub(crate) effect_on_dependencies: Option<ReasonEffect>,
     /// Time at which an operator's request for sleep took effect.
     timeout_ended_at: Option<Tick>,
     /// Neither a use nor a change of the mode has followed that request.
     pub(crate) is_sleep_in_force: bool,
-    switch_blocked_since: Option<DateTime<Utc>>,
+    /// Time since which its Services cannot be switched to the gateways.
+    pub(crate) switch_blocked_since: Option<DateTime<Utc>>,
     observed_mode: Option<ObservedMode>,
     rollout_ended_at: Option<Tick>,
     first_seen: Tick,
@@ -107,20 +109,13 @@ impl SleepSettings {
     }
 }
 
-/// A call on behalf of a running Job or a hold.
-#[derive(Clone)]
-pub(crate) struct WorkCall {
-    pub(crate) target: FunctionId,
-    pub(crate) at: Tick,
-}
-
 /// The mode in a function's latest input.
 #[derive(Clone, Copy)]
 struct ObservedMode {
     mode: WakeMode,
-    /// A daily Job keeps the function up, or during `OnClick` the calls of work do. Their end counts
+    /// A daily Job keeps the function up, or during `OnClick` a counted call does. Their end counts
     /// like that of a hold.
-    has_work: bool,
+    serves_job_or_hold: bool,
     /// The last change of either; [`Tick::NEVER`] if that was before this gateway saw the function.
     since: Tick,
 }
@@ -169,7 +164,7 @@ impl TrackedFunction {
             lost_pods_max: 0,
             deadline: None,
             group_settings: None,
-            work_call: None,
+            counted_call: None,
             effect_on_dependencies: None,
             timeout_ended_at: None,
             is_sleep_in_force: false,
@@ -256,12 +251,12 @@ impl TrackedFunction {
         let mode = schedule.calendar.mode;
         let keep_up = KeepUp::new(&function.spec, mode, schedule.overrides.replicas_min);
         let uses = self.uses(usage, keep_up, mode, now);
-        let has_work = match mode {
+        let serves_job_or_hold = match mode {
             WakeMode::Off => false,
-            WakeMode::OnClick => self.work_call.is_some(),
+            WakeMode::OnClick => self.counted_call.is_some(),
             _ => function.workload.daily_job.is_some(),
         };
-        self.observe_mode(mode, has_work, tick);
+        self.observe_mode(mode, serves_job_or_hold, tick);
 
         let frozen = if function.plan.sleep.freezes {
             Some(function.live.freezing.track_pods(&function.pods, tick))
@@ -441,16 +436,16 @@ impl TrackedFunction {
         used_at.until(now).min(since_start)
     }
 
-    fn observe_mode(&mut self, mode: WakeMode, has_work: bool, now: Tick) {
+    fn observe_mode(&mut self, mode: WakeMode, serves_job_or_hold: bool, now: Tick) {
         let observed = self.observed_mode.get_or_insert(ObservedMode {
             mode,
-            has_work,
+            serves_job_or_hold,
             since: Tick::NEVER,
         });
 
-        if observed.mode != mode || observed.has_work != has_work {
+        if observed.mode != mode || observed.serves_job_or_hold != serves_job_or_hold {
             observed.mode = mode;
-            observed.has_work = has_work;
+            observed.serves_job_or_hold = serves_job_or_hold;
             observed.since = now;
             self.is_sleep_in_force = false;
             if mode.is_off() {
@@ -459,10 +454,11 @@ impl TrackedFunction {
         }
     }
 
-    /// Returns whether the function's hold or work wakes a dependency that is off by `mode`.
+    /// Returns whether the function's hold, or a Job or hold that it serves, wakes a dependency that is off by `mode`.
     pub(crate) fn overrules(&self, mode: WakeMode) -> bool {
         self.observed_mode.is_some_and(|observed| {
-            observed.mode == WakeMode::Held || (observed.has_work && mode == WakeMode::OnClick)
+            observed.mode == WakeMode::Held
+                || (observed.serves_job_or_hold && mode == WakeMode::OnClick)
         })
     }
 
@@ -491,21 +487,21 @@ impl TrackedFunction {
         }
     }
 
-    /// Drops all use by programs, and then adds the calls of work.
+    /// Drops all use by programs, and then adds the calls that count during `OnClick`.
     fn expire_uses_while_off(&self, input: &mut ScaleInput<'_>, observed: ObservedMode, now: Tick) {
         let ongoing_traffic = input
             .uses
             .only(|reason| reason.is_traffic() && *reason != Reason::Call);
         input.ignore_use(observed.since.until(now));
 
-        if observed.has_work
-            && let Some(call) = &self.work_call
+        if observed.serves_job_or_hold
+            && let Some(call) = &self.counted_call
         {
             input.uses.append(ongoing_traffic);
             if call.target == self.function.id {
                 input
                     .uses
-                    .add_ended(Reason::CalledForWork, Some(call.at.until(now)));
+                    .add_ended(Reason::CalledForJobOrHold, Some(call.at.until(now)));
             }
         }
     }

@@ -5,7 +5,7 @@
 //! proportion to the functions concerned.
 //!
 //! Start with [`decide`], the rule for one function. `input` collects its inputs from the
-//! function's usage, `depends`, `schedule`, `changes`, [`demand`] (fed by `tracker`)
+//! function's usage, `depends`, `schedule`, `call_chain`, `changes`, [`demand`] (fed by `tracker`)
 //! and [`triggers`] (fed by [`scraper`]), and `reasons` makes one list of them.
 //! `group` combines the members of a group, `agenda`
 //! selects the functions to decide for, and `turns` staggers scheduled starts.
@@ -16,6 +16,7 @@
 
 mod agenda;
 mod attempts;
+mod call_chain;
 mod changes;
 pub mod decide;
 pub mod demand;

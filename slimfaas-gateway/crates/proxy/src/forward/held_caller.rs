@@ -97,7 +97,6 @@ pub(super) fn renew_wait(connection: &Connection, target: &FunctionId) -> WaitVe
         caller: workload,
         target: target.id.clone(),
         blocks_start,
-        is_work: false,
     };
     publish(&gateway.registry, wait);
 
@@ -118,7 +117,6 @@ pub(super) async fn report_relay(connection: &Connection, target: &FunctionId) -
                 caller: workload,
                 target: target.clone(),
                 blocks_start: false,
-                is_work: false,
             };
             publish(&connection.gateway().registry, wait);
         }
@@ -290,7 +288,6 @@ mod tests {
                 caller: id(caller),
                 target: id(target),
                 blocks_start: true,
-                is_work: false,
             };
             registry.record_wait(&wait, NOW);
         }

@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use http::{HeaderMap, HeaderName, HeaderValue, Response, header, request};
 use hyper::upgrade::OnUpgrade;
-use slimfaas_model::example::describe_request;
+use slimfaas_model::example::describe_call;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::monitor::SCRAPE_HEADER;
 use slimfaas_model::spec::UpstreamProtocol;
@@ -14,13 +14,13 @@ use slimfaas_registry::start::ColdStart;
 use slimfaas_registry::view::Function;
 
 use super::dispatch::{self, Forwarded, server_timing};
+use super::recent_caller;
 use super::retry;
 use super::waking_request::{self, describe_http};
 use super::web::affinity::{Placement, Session};
 use super::web::mount::Mount;
 use super::web::no_wake::{self, PassiveReason};
 use super::web::{self, waiting_page, wake_button};
-use super::work_call;
 use crate::authorize::call::AuthorizedCall;
 use crate::authorize::service::is_further_port;
 use crate::client::request_body::{BodyLimits, ClientBody, RequestBody};
@@ -67,18 +67,18 @@ pub(crate) async fn serve(
         }
     } else {
         waking_request::record(&connection, function, || {
-            let user_agent = head.headers.get(header::USER_AGENT);
-            describe_http(
-                &head.method,
-                head.uri.path(),
-                user_agent.map(HeaderValue::as_bytes),
-            )
+            describe_http(&head.method, head.uri.path(), user_agent(&head))
         });
         let at = outcome.record_activity(function);
         // A WebSocket may outlast the load under which it began.
         if function.live.examples.is_due(at) || head.extensions.get::<OnUpgrade>().is_some() {
-            outcome.sample(&describe_request(head.method.as_str(), call.path.as_str()));
-            work_call::record(&connection, function);
+            let method = head.method.as_str();
+            outcome.sample(&describe_call(
+                method,
+                call.path.as_str(),
+                user_agent(&head),
+            ));
+            recent_caller::record(&connection, function);
         }
     }
 
@@ -98,9 +98,7 @@ pub(crate) async fn serve(
     }
     let body = RequestBody::new(body, body_limits);
 
-    let may_get_page = waiting_page::applies(function)
-        && !connection.role(function).is_inside()
-        && !work_call::needs_no_click(&connection, function);
+    let may_get_page = waiting_page::applies(function) && !connection.role(function).is_inside();
     if may_get_page && wake_button::is_pressed(&head) {
         let held = hold_for_visitor(function).await;
         // As with the page, a healthy start must not count among the function's errors.
@@ -112,7 +110,11 @@ pub(crate) async fn serve(
 
     // A browser waits only briefly for a sleeping function, and then gets the waiting page.
     let mut cold_start = None;
-    if may_get_page && web::is_navigation(&head) && !web::may_be_login_check(&head) {
+    if may_get_page
+        && web::is_navigation(&head)
+        && !web::may_be_login_check(&head)
+        && !recent_caller::is_no_visitor(&connection, function)
+    {
         // Boxed to keep the future of other calls small.
         match Box::pin(waiting_page::wait(gateway, function, &mut outcome.trace)).await {
             Ok(ready) => {
@@ -134,7 +136,7 @@ pub(crate) async fn serve(
     }
 
     let function = authorized.function();
-    let is_scheduled_page = function.spec.schedule.is_some()
+    let is_scheduled_page = (function.spec.schedule.is_some() || function.spec.group.is_some())
         && web::is_navigation(&head)
         && !connection.role(function).is_inside();
     let sync_call = SyncCall {
@@ -150,6 +152,11 @@ pub(crate) async fn serve(
         .await
 }
 
+fn user_agent(head: &request::Parts) -> Option<&[u8]> {
+    let value = head.headers.get(header::USER_AGENT);
+    value.map(HeaderValue::as_bytes)
+}
+
 /// A call that its function must answer.
 struct SyncCall {
     authorized: AuthorizedCall,
@@ -159,7 +166,7 @@ struct SyncCall {
     passive: Option<PassiveReason>,
     /// The start that ended before a waiting page was due.
     cold_start: Option<Box<ColdStart>>,
-    /// A browser loads a page of a function whose schedule may stop it while the call waits.
+    /// A browser loads a page of a function that its schedule or its group's may stop while the call waits.
     is_scheduled_page: bool,
 }
 

@@ -15,7 +15,7 @@ use tokio::io::{AsyncRead, AsyncWrite, split};
 use tokio_util::io::InspectReader;
 
 use super::web::affinity::Placement;
-use super::{dispatch, held_caller, waking_request, work_call};
+use super::{dispatch, held_caller, recent_caller, waking_request};
 use crate::authorize::call::{AuthorizedCall, RequestSender};
 use crate::authorize::role::CallerRole;
 use crate::authorize::service::ServiceAuthorization;
@@ -214,7 +214,7 @@ async fn connect_and_copy(
                 copied = &mut copying => copied,
             }
         }
-        never = work_call::keep_recording(&connection, &function) => match never {},
+        never = recent_caller::keep_recording(&connection, &function) => match never {},
         copied = &mut copying => copied,
     };
     Ok(ClosedTunnel {

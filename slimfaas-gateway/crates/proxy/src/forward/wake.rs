@@ -10,7 +10,7 @@ use slimfaas_platform::clock::{self, Instant, Tick};
 use slimfaas_registry::start::{ColdStart, StartReceipt};
 use slimfaas_registry::view::Function;
 
-use super::{held_caller, work_call};
+use super::{held_caller, recent_caller};
 use crate::authorize::role::CallerRole;
 use crate::context::connection::{Connection, IDENTIFY_INTERVAL};
 use crate::context::gateway::Gateway;
@@ -18,8 +18,9 @@ use crate::context::trace::{self, Trace};
 use crate::rejection::Rejection;
 use crate::upstream::slot::{SlotUse, WaitingRequest};
 
-/// Time for which a member waits while its group is not up. Another gateway may have woken it.
-const MEMBER_GRACE: Duration = Duration::from_secs(5);
+/// Time for which a call waits for the decision to start. Another gateway may have woken a member's
+/// group, or an agent may have yet to report that a Job is behind a call during `OnClick`.
+const DECISION_GRACE: Duration = Duration::from_secs(5);
 
 /// The limits of a wait for a function.
 #[derive(Clone, Copy)]
@@ -96,14 +97,9 @@ pub(super) async fn wait_as_caller(
         connection.workload().await;
     }
 
-    if awaits_click && work_call::is_in_doubt(connection, function) {
-        let _waiting = WaitingRequest::enter_as(SlotUse::Passive, function, policy.waiting_max)?;
-        work_call::await_evidence(connection, function).await;
-    }
-
     tokio::select! {
-        biased; // the scaler must know of work before the wake, and an endpoint ends any wait
-        never = work_call::keep_recording(connection, function) => match never {},
+        biased; // the scaler must know the caller before the wake, and an endpoint ends any wait
+        never = recent_caller::keep_recording(connection, function) => match never {},
         result = wait(gateway, function, policy, has_roles.then_some(connection)) => result,
         () = held_caller::until_circular(connection, &function.id) => Err(Rejection::CircularWait),
     }
@@ -168,7 +164,7 @@ async fn until_serving(
     policy: WakePolicy,
     caller: Option<&Connection>,
 ) -> Result<Arc<Function>, Rejection> {
-    let grace_end = clock::now() + MEMBER_GRACE;
+    let grace_end = clock::now() + DECISION_GRACE;
     loop {
         // Subscribe before reading the view, so that no change is missed.
         let changed = function.live.changed();
@@ -186,17 +182,18 @@ async fn until_serving(
             return Ok(current);
         }
 
-        check_wakeable(&current, caller)?;
+        let is_in_grace = clock::now() < grace_end;
+        check_wakeable(&current, if is_in_grace { caller } else { None })?;
         if policy.fails_fast && current.live.start.progress().is_broken {
             return Err(Rejection::StartFailed);
         }
-        if role == CallerRole::Member && clock::now() >= grace_end && !is_up(&current) {
+        if role == CallerRole::Member && !is_in_grace && !is_up(&current) {
             return Err(Rejection::WakeTimeout {
-                after: MEMBER_GRACE,
+                after: DECISION_GRACE,
             });
         }
 
-        // No change tells a call that is still off that its Job or hold has ended meanwhile.
+        // No change ends the grace of a call to a function that is still off.
         let is_settled = matches!(role, CallerRole::Outsider | CallerRole::Insider)
             && !current.live.decision().is_off();
         if is_settled {
@@ -207,7 +204,8 @@ async fn until_serving(
     }
 }
 
-/// Rejects a call unless it may start the function, or wait for its start.
+/// Rejects a call unless it may start the function, or wait for its start. During `OnClick`, that
+/// depends on the `caller`.
 pub(super) fn check_wakeable(
     function: &Function,
     caller: Option<&Connection>,
@@ -216,7 +214,7 @@ pub(super) fn check_wakeable(
         return Err(Rejection::Paused);
     }
     if function.live.decision().is_off()
-        && !caller.is_some_and(|caller| work_call::needs_no_click(caller, function))
+        && !caller.is_some_and(|caller| recent_caller::may_need_no_click(caller, function))
     {
         return Err(Rejection::ScheduledOff);
     }

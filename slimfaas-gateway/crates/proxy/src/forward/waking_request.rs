@@ -19,8 +19,7 @@ pub(crate) fn record(
     function: &Function,
     describe: impl FnOnce() -> String,
 ) {
-    if function.is_awake() || is_up(function) || check_wakeable(function, Some(connection)).is_err()
-    {
+    if function.is_awake() || is_up(function) || check_wakeable(function, None).is_err() {
         return;
     }
 

@@ -37,7 +37,7 @@ use crate::client::shares::Destination;
 use crate::context::connection::Connection;
 use crate::context::gateway::Gateway;
 use crate::context::trace;
-use crate::forward::work_call;
+use crate::forward::recent_caller;
 use crate::rejection::Rejection;
 use crate::response::body::Body;
 use crate::response::outcome::RequestOutcome;
@@ -301,7 +301,7 @@ fn prepare<'a>(
     if option_headers.delay.is_none() {
         outcome.record_activity(&function);
         if !function.is_awake() {
-            work_call::record(&outcome.connection, &function);
+            recent_caller::record(&outcome.connection, &function);
         }
     }
 

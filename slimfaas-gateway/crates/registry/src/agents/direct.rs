@@ -175,7 +175,7 @@ impl DirectTraffic {
     }
 
     /// Returns the workloads that have caused the latest use of each of `pods`, with its time.
-    pub(crate) fn latest_callers(&self, pods: &[Pod]) -> Vec<(FunctionId, Tick)> {
+    pub fn latest_callers(&self, pods: &[Pod]) -> Vec<(FunctionId, Tick)> {
         let reports = self.pods.lock();
         let mut callers = Vec::new();
         for (at, report) in pods.iter().filter_map(|pod| reports.get(&*pod.name)) {

@@ -79,7 +79,7 @@ fn clause(reason: &Reason, spec: &FunctionSpec, it: &str) -> String {
         ),
         Reason::RunningJob(job) | Reason::DailyJob(job) => format!("the Job {job} is running"),
         Reason::StuckJob(job) => format!("the Job {job} is unfinished, and has no running pod"),
-        Reason::CalledForWork => format!("a running Job or a held group has called {it}"),
+        Reason::CalledForJobOrHold => format!("a running Job or a held group has called {it}"),
     }
 }
 

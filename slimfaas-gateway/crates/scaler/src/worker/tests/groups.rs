@@ -101,12 +101,12 @@ impl Running {
         }
     }
 
-    /// Records a call that the proxy has taken for work, and lets a second pass.
-    async fn call_at_work(&self, caller: &str, target: &str) {
+    /// Records a call through a gateway, and lets a second pass.
+    async fn call_from(&self, caller: &str, target: &str) {
         let target = self.orchestrator.function(target);
         let now = Tick::of(clock::now());
         let caller = FunctionId::new("default", caller);
-        target.live.working_callers.note(&caller, now);
+        target.live.recent_callers.note(&caller, now);
         self.wake.wake(&target, now);
         pass_seconds(1).await;
     }
@@ -611,7 +611,7 @@ async fn a_call_of_a_job_keeps_its_group_up_during_on_click_until_the_job_ends()
     for job_seconds in [1, 1000] {
         let running = woken(&[("db", member_in_mode(WakeMode::OnClick))]).await;
         running.orchestrator.jobs.lock().push("migrate");
-        running.call_at_work("migrate", "web").await;
+        running.call_from("migrate", "web").await;
         running.check_group(GroupPhase::Starting, MEMBERS);
         let web = running.orchestrator.function("web");
         assert!(!web.live.decision().is_off(), "the Job's calls may wait");
@@ -634,7 +634,7 @@ async fn a_call_of_a_job_keeps_its_group_up_during_on_click_until_the_job_ends()
 async fn visitors_do_not_prolong_the_timeout_of_a_jobs_call() {
     let running = woken(&[("db", member_in_mode(WakeMode::OnClick))]).await;
     running.orchestrator.jobs.lock().push("export");
-    running.call_at_work("export", "web").await;
+    running.call_from("export", "web").await;
     running.become_ready(&["api", "db", "web"]).await;
 
     for _ in 0..IDLE.as_secs() + 10 {
@@ -651,7 +651,7 @@ async fn no_job_wakes_a_group_during_off_or_without_a_call() {
         running.orchestrator.jobs.lock().push("backup");
         set_daily_job(&running, &["api", "db", "web"], Some("backup")).await;
         if calls {
-            running.call_at_work("backup", "web").await;
+            running.call_from("backup", "web").await;
         }
         running.check_group(GroupPhase::Asleep, &[]);
     }
@@ -668,9 +668,28 @@ async fn a_call_of_a_job_wakes_a_dependency_during_on_click_but_not_during_off()
         pass_seconds(100).await;
 
         running.orchestrator.jobs.lock().push("backup");
-        running.call_at_work("backup", "web").await;
+        running.call_from("backup", "web").await;
         assert_eq!(running.orchestrator.requested("db"), replicas, "{mode:?}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_of_a_job_may_wait_for_the_dependency_of_a_single_function() {
+    let web = FunctionSpec {
+        depends_on: spec("db").depends_on,
+        group: None,
+        ..member_in_mode(WakeMode::OnClick)
+    };
+    let running = start(&[("web", web), ("db", spec(""))]);
+    pass_seconds(100).await;
+
+    running.orchestrator.jobs.lock().push("backup");
+    running.call_from("backup", "web").await;
+
+    let web = running.orchestrator.function("web");
+    assert_eq!(running.orchestrator.requested("db"), 1);
+    assert_eq!(web.replicas_requested, 0);
+    assert!(!web.live.decision().is_off());
 }
 
 #[tokio::test(start_paused = true)]
@@ -681,8 +700,8 @@ async fn a_cycle_of_groups_stays_up_until_the_last_hold_behind_it_ends() {
     pass_seconds(100).await;
     let replicas = || NAMES.map(|name| running.orchestrator.requested(name));
 
-    // Only a hold makes these calls work.
-    running.call_at_work("pr-1", "api").await;
+    // Only a hold makes these calls count.
+    running.call_from("pr-1", "api").await;
     assert_eq!(replicas(), [0, 0, 0, 0]);
 
     let now = WALL_START.parse::<DateTime<Utc>>().unwrap().timestamp() + 101;
@@ -703,7 +722,7 @@ async fn a_cycle_of_groups_stays_up_until_the_last_hold_behind_it_ends() {
                 ("api", "db"),
                 ("db", "api"),
             ] {
-                running.call_at_work(caller, target).await;
+                running.call_from(caller, target).await;
             }
         }
         assert_eq!(replicas(), expected);
@@ -1028,7 +1047,7 @@ async fn a_dry_run_serves_calls_while_it_would_be_off_and_counts_those_of_a_job(
     check_dry_run(&running, GroupPhase::Asleep, &["db", "web"]);
 
     running.orchestrator.jobs.lock().push("backup");
-    running.call_at_work("backup", "web").await;
+    running.call_from("backup", "web").await;
     check_dry_run(&running, GroupPhase::Awake, &[]);
 
     running.orchestrator.jobs.lock().clear();

@@ -1,0 +1,107 @@
+//! Records which Jobs and functions call a function through the gateways, as node agents do for
+//! direct connections. The scaler decides which of these calls count during `OnClick`.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use slimfaas_model::access::caller::Caller;
+use slimfaas_model::function::FunctionId;
+use slimfaas_platform::clock::{self, Tick};
+use slimfaas_registry::PeerPod;
+use slimfaas_registry::view::Function;
+use slimfaas_registry::waits::{RENEWAL_INTERVAL, WorkloadWait};
+
+use super::held_caller;
+use crate::context::connection::{Connection, IDENTIFY_INTERVAL};
+
+/// Time for which an unidentified caller is looked up again.
+const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The caller of a function, as far as `OnClick` is concerned.
+enum CallerKind {
+    /// A Job, or a function outside of the target's group.
+    Workload(FunctionId),
+    /// No known pod. A migration connects before the kubelet has reported the address of its pod.
+    Unidentified,
+    /// A member of the target's group, or a caller that neither is a Job nor can be held awake.
+    Other,
+}
+
+/// Records one call of `target`.
+pub(crate) fn record(connection: &Connection, target: &Function) {
+    if let CallerKind::Workload(caller) = identify(connection, target) {
+        publish(connection, &caller, target);
+    }
+}
+
+/// Records a call for as long as it lasts, also for gateways that start meanwhile.
+pub(super) async fn keep_recording(connection: &Connection, target: &Function) -> Infallible {
+    let deadline = clock::now() + IDENTIFY_TIMEOUT;
+    let mut caller = identify(connection, target);
+    while matches!(caller, CallerKind::Unidentified) && clock::now() < deadline {
+        // Only the caller of a function that is off waits for the result.
+        let pause = if target.live.decision().awaits_click() {
+            IDENTIFY_INTERVAL
+        } else {
+            RENEWAL_INTERVAL
+        };
+        tokio::time::sleep(pause).await;
+        caller = identify(connection, target);
+    }
+    let CallerKind::Workload(caller) = caller else {
+        return std::future::pending().await;
+    };
+
+    loop {
+        publish(connection, &caller, target);
+
+        // No event tells the scaler that a Job or a hold has turned out to be behind the caller.
+        if target.live.decision().awaits_click() {
+            let now = Tick::of(clock::now());
+            connection.gateway().wake.wake(target, now);
+        }
+        tokio::time::sleep(RENEWAL_INTERVAL).await;
+    }
+}
+
+/// Returns whether `target` awaits a visitor's click, and the scaler may start it for this caller.
+pub(super) fn may_need_no_click(connection: &Connection, target: &Function) -> bool {
+    target.live.decision().awaits_click()
+        && !matches!(identify(connection, target), CallerKind::Other)
+}
+
+/// Like [`may_need_no_click`], but false for a caller that is not identified yet.
+pub(super) fn is_no_visitor(connection: &Connection, target: &Function) -> bool {
+    target.live.decision().awaits_click()
+        && matches!(identify(connection, target), CallerKind::Workload(_))
+}
+
+fn identify(connection: &Connection, target: &Function) -> CallerKind {
+    let gateway = connection.gateway();
+    // This is read first, so that a pod that becomes known meanwhile is not taken for a visitor.
+    let may_be_new_pod = gateway.callers.tenant_at(connection.peer.ip()).is_none()
+        && gateway.callers.awaits_tenant_addresses();
+
+    let workload = match (connection.peer_pod(), connection.presumed_caller()) {
+        (Some(PeerPod { job: Some(job), .. }), _) => return CallerKind::Workload(job),
+        (Some(PeerPod { workload, .. }), _) | (None, Caller::Pod { workload, .. }) => workload,
+        (None, _) if may_be_new_pod => return CallerKind::Unidentified,
+        (None, _) => return CallerKind::Other,
+    };
+
+    match gateway.registry.view().function(&workload) {
+        Some(caller) if caller.id != target.id && !caller.shares_group_with(target) => {
+            CallerKind::Workload(workload)
+        }
+        _ => CallerKind::Other,
+    }
+}
+
+fn publish(connection: &Connection, caller: &FunctionId, target: &Function) {
+    let wait = WorkloadWait {
+        caller: caller.clone(),
+        target: target.id.clone(),
+        blocks_start: false,
+    };
+    held_caller::publish(&connection.gateway().registry, wait);
+}

@@ -22,6 +22,6 @@ pub use self::api::stream::{StatusSources, StatusStream, StatusWorker, status_ch
 pub use self::api::token::{RoleToken, RoleTokens, create_token_file};
 pub use self::api::{Api, ApiThreads, ClickLimit, job_log_readers};
 pub use self::history::History;
-pub use self::history::savings::ledger as savings_ledger;
+pub use self::history::savings::{ReportScope, ledger as savings_ledger};
 pub use self::openapi::ApiDocuments;
 pub use self::peers::StatusPeers;

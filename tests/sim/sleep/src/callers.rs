@@ -238,13 +238,21 @@ fn has_ready_pod(cluster: &SimulatedCluster, component: Component, name: &str) -
     pods.iter().any(|pod| name_of(pod) == name && is_ready(pod))
 }
 
-/// Returns the way to a ready pod, unless the Service is switched to the gateways.
-fn direct_path(cluster: &SimulatedCluster) -> Option<CallPath> {
+/// Returns whether the Service of the group leads to a gateway or to a pod.
+pub(crate) fn has_path(cluster: &SimulatedCluster) -> bool {
+    is_switched(cluster) || direct_path(cluster).is_some()
+}
+
+fn is_switched(cluster: &SimulatedCluster) -> bool {
     let slices = cluster.api.all("endpointslices");
-    if slices
+    slices
         .iter()
         .any(|slice| slice["endpoints"][0]["conditions"]["ready"] == true)
-    {
+}
+
+/// Returns the way to a ready pod, unless the Service is switched to the gateways.
+fn direct_path(cluster: &SimulatedCluster) -> Option<CallPath> {
+    if is_switched(cluster) {
         return None;
     }
 

@@ -6,6 +6,9 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use kube::Client;
 use serde_json::json;
+use slimfaas_admin::{History, ReportScope};
+use slimfaas_api::group::GroupOverview;
+use slimfaas_api::report::{DAYS_MAX, GroupReport};
 use slimfaas_api_server_model::{ApiServerModel, ObjectKey};
 use slimfaas_config::{Config, env};
 use slimfaas_kube_objects::client::ApiClients;
@@ -29,11 +32,14 @@ use crate::cluster::operators;
 /// The name of the gateways' namespace and StatefulSet.
 const GATEWAYS: &str = "slimfaas";
 
+const HISTORY_BYTES_MAX: usize = 1 << 20;
+
 /// A running gateway. Dropping it is a crash.
 pub(crate) struct GatewayProcess {
     pub(crate) registry: Arc<Registry>,
     pub(crate) wake: WakeHandle,
     kube: Arc<KubeOrchestrator>,
+    history: Arc<History>,
     leads: watch::Receiver<bool>,
     readiness: Readiness,
     tasks: JoinSet<()>,
@@ -46,12 +52,18 @@ impl GatewayProcess {
         let clients = ApiClients::of_client(client);
         let kube = KubeOrchestrator::new(clients, options(config, ordinal), Arc::clone(&registry));
 
+        let history = History::new(&registry, None, HISTORY_BYTES_MAX);
+        let log = DecisionLog {
+            ordinal,
+            history: Arc::clone(&history),
+        };
+
         let wake = WakeHandle::default();
         let leads = kube.leads();
         let scaler = Scaler::new(
             Arc::clone(&registry),
             Arc::<KubeOrchestrator>::clone(&kube),
-            Arc::new(DecisionLog { ordinal }),
+            Arc::new(log),
             Leadership::new(leads.clone(), watch::Sender::new(true).subscribe()),
             wake.clone(),
             config.awake_when_never_called,
@@ -69,6 +81,7 @@ impl GatewayProcess {
             registry,
             wake,
             kube,
+            history,
             leads,
             readiness,
             tasks,
@@ -102,6 +115,25 @@ impl GatewayProcess {
         });
     }
 
+    /// Takes a sample for `slimfaas report`.
+    pub(crate) fn sample(&self) {
+        self.history.sample_groups(&*self.kube);
+    }
+
+    /// Returns the group's entry in `slimfaas report`.
+    pub(crate) fn report(&self) -> Option<GroupReport> {
+        let mut report = self
+            .history
+            .report(&ReportScope::All, DAYS_MAX, &*self.kube);
+        report.groups.pop()
+    }
+
+    /// Returns what `slimfaas why`, `slimfaas status` and the dashboard show of the group.
+    pub(crate) fn overview(&self) -> Option<GroupOverview> {
+        let members = self.registry.view().with_group(&self.web()?.id);
+        self.history.explain_group(&members)
+    }
+
     /// Returns the member that callers use.
     pub(crate) fn web(&self) -> Option<Arc<Function>> {
         let id = FunctionId::new(NAMESPACE, Component::Web.name());
@@ -133,12 +165,15 @@ impl WishHandler for ReplicaSummaries {
 
 struct DecisionLog {
     ordinal: usize,
+    history: Arc<History>,
 }
 
 impl ScaleObserver for DecisionLog {
     fn decided(&self, _function: &FunctionId, _from: u32, _to: u32, _reason: &Reason) {}
 
-    fn explained(&self, decisions: &[(Arc<Function>, Decision)], _leads: bool) {
+    fn explained(&self, decisions: &[(Arc<Function>, Decision)], leads: bool) {
+        self.history.explained(decisions, leads);
+
         for (
             function,
             Decision {

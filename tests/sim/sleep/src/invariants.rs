@@ -1,10 +1,11 @@
 //! The guarantees of sleep, one in each module. `declared`, `idle` and `leftovers` must come true
-//! once the faults have ended. The others hold during faults too.
+//! once the faults have ended, and `explained` holds between faults. The others hold during faults too.
 
 pub(crate) mod busy;
 pub(crate) mod consent;
 pub(crate) mod daily_runs;
 pub(crate) mod declared;
+pub(crate) mod explained;
 pub(crate) mod idle;
 pub(crate) mod in_use;
 pub(crate) mod leftovers;

@@ -31,6 +31,10 @@ pub enum SleepBug {
     ForgedConsent,
     /// A restart of all gateways loses failed rollouts, undone stops, holds and the times of stops.
     VolatileState,
+    /// The report takes no samples.
+    UnsampledTime,
+    /// The views describe a group that is off like one that sleeps on demand.
+    UnmentionedSchedule,
 }
 
 impl SleepBug {

@@ -61,7 +61,8 @@ pub(crate) fn runtime(seed: u64) -> Runtime {
 pub fn run(seed: u64, bug: Option<SleepBug>) -> SleepOutcome {
     runtime(seed).block_on(async {
         let mut world = SleepWorld::new(seed, bug);
-        let violation = run_phases(&mut world, seed).await.err();
+        let result = run_phases(&mut world, seed).await;
+        let violation = result.and(world.views.result).err();
         world
             .time
             .counts

@@ -19,6 +19,7 @@ use crate::callers::{BusyPod, GroupCallers, RunningGateways};
 use crate::cluster::kubelet::is_ready;
 use crate::cluster::{ClusterClient, SimulatedCluster};
 use crate::gateway::{self, GatewayProcess};
+use crate::invariants::explained::{GroundTruth, ViewReader};
 use crate::invariants::{Checked, busy, consent, in_use, missed_runs, overlap, violated};
 use crate::link::ApiLink;
 use crate::oracle::SleepOracle;
@@ -63,6 +64,7 @@ pub(crate) struct SleepWorld {
     pub(crate) owner: ApplicationOwner,
     pub(crate) callers: GroupCallers,
     pub(crate) oracle: SleepOracle,
+    pub(crate) views: ViewReader,
     pub(crate) disturbances: PendingEvents<Disturbance>,
     pub(crate) clock_change: Option<ClockChange>,
     bug: Option<SleepBug>,
@@ -111,6 +113,7 @@ impl SleepWorld {
             oracle: SleepOracle::new(owner.tool),
             owner,
             callers: GroupCallers::new(bug),
+            views: ViewReader::new(bug),
             disturbances: PendingEvents::new(),
             clock_change,
             bug,
@@ -149,6 +152,14 @@ impl SleepWorld {
             link.accept_requests(&mut self.time);
             link.feed_watches(&self.cluster, &mut self.time);
         }
+
+        let truth = GroundTruth {
+            cluster: &self.cluster,
+            owner: &self.owner,
+            callers: &self.callers,
+            oracle: &self.oracle,
+        };
+        self.views.step(&self.gateways, &truth, &mut self.time);
         Ok(())
     }
 
@@ -246,7 +257,6 @@ impl SleepWorld {
             caller: FunctionId::new(NAMESPACE, job),
             target: FunctionId::new(NAMESPACE, application::Component::Web.name()),
             blocks_start: false,
-            is_work: true,
         };
         for gateway in self.gateways.values() {
             let now = Tick::of(clock::now());

@@ -67,6 +67,20 @@ fn finds_a_record_that_outlives_its_group() {
 }
 
 #[test]
+fn finds_time_awake_without_a_cause() {
+    check_in(
+        Some(GroupSituation::Held),
+        SleepBug::UnsampledTime,
+        "explained",
+    );
+}
+
+#[test]
+fn finds_a_view_that_promises_a_wake_during_off() {
+    check(SleepBug::UnmentionedSchedule, "explained");
+}
+
+#[test]
 fn finds_a_stop_of_a_busy_member() {
     check_in(Some(GroupSituation::Busy), SleepBug::UnreportedWork, "busy");
 }

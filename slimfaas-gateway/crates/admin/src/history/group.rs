@@ -61,7 +61,7 @@ struct GroupOutlook {
 impl History {
     /// Describes the group of `members`. Returns `None` for a function outside of any group, and
     /// until the scaler has decided.
-    pub(crate) fn explain_group(&self, members: &[Arc<Function>]) -> Option<GroupOverview> {
+    pub fn explain_group(&self, members: &[Arc<Function>]) -> Option<GroupOverview> {
         self.describe_group(members, ReasonDetail::Requests)
     }
 

@@ -59,8 +59,10 @@ struct PresentGroup {
 }
 
 /// The groups that a report shows.
-pub(crate) enum ReportScope {
+pub enum ReportScope {
+    /// The groups of all namespaces.
     All,
+    /// The groups of one namespace.
     Namespace(Arc<str>),
     /// The groups of a namespace, without the names of callers from other ones.
     Tenant(Arc<str>),
@@ -141,7 +143,8 @@ impl History {
         savings.ledger_bytes = savings.ledger.trim(unix_secs());
     }
 
-    fn sample_groups(&self, orchestrator: &dyn Orchestrator) {
+    /// Charges the time since the last sample to the present state of each group.
+    pub fn sample_groups(&self, orchestrator: &dyn Orchestrator) {
         let view = Arc::clone(&self.registry.view());
         let now = unix_secs();
         let mut savings = self.savings.lock();
@@ -170,7 +173,8 @@ impl History {
             .forget_removed(|namespace| view.listing().covers(namespace), now);
     }
 
-    pub(crate) fn report(
+    /// Adds up the samples of the last `days`.
+    pub fn report(
         &self,
         scope: &ReportScope,
         days: u64,

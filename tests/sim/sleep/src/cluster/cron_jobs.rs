@@ -8,7 +8,7 @@ use slimfaas_platform::clock;
 
 use super::controllers::children;
 use super::kubelet::{is_ready, ready_status};
-use crate::application::{Component, NAMESPACE, name_of};
+use crate::application::{Component, NAMESPACE, NODE, name_of};
 use crate::timeline::{Millis, Timeline};
 
 /// The name of a Job that never gets a pod, and never ends.
@@ -100,10 +100,12 @@ fn job_of(cron_job: &Value) -> Value {
 /// Returns the running pod of a daily Job. The CronJob, the Job and the pod have one name.
 fn pod_of(cron_job: &Value) -> Value {
     let owner = json!({"kind": "Job", "name": name_of(cron_job), "controller": true});
-    let template = &cron_job["spec"]["jobTemplate"]["spec"]["template"];
+    let mut spec = cron_job["spec"]["jobTemplate"]["spec"]["template"]["spec"].clone();
+    spec["nodeName"] = json!(NODE);
+
     json!({
         "metadata": {"ownerReferences": [owner]},
-        "spec": template["spec"],
+        "spec": spec,
         "status": ready_status("198.19.1.1"),
     })
 }

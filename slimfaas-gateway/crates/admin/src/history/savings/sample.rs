@@ -113,10 +113,19 @@ fn cause_of(entry: &ListedReason<'_>) -> RecordedCause {
 
 /// Returns the cause for a group that has no reason to be up, and is not asleep yet.
 fn cause_of_stop(members: &[Arc<Function>]) -> RecordedCause {
-    let mut failures = members.iter();
-    let (subject, details) = match failures.find_map(|member| member.workload.failed_write.as_ref())
-    {
-        Some(failure) => ("its stop has failed", &**failure),
+    let failure = members
+        .iter()
+        .find_map(|member| member.workload.failed_write.as_deref());
+    let is_undone = members
+        .iter()
+        .any(|member| member.live.decision().conflict.is_some());
+
+    let (subject, details) = match failure {
+        Some(failure) => ("its stop has failed", failure),
+        None if is_undone => (
+            "another client undoes its stops",
+            "see docs/guides/gitops.md",
+        ),
         None => ("its members are stopping", ""),
     };
     cause_without_client(CauseKind::Other, subject.to_owned(), details)

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 
 use super::application::{Application, IDLE, MemberReplicas};
 use super::mesh::{call, deploy_denying_server, expect_finding, finish_start, unwrapped};
+use super::savings;
 use crate::e2e::cluster::{TIMEOUT, wait};
 
 const ABILITY: &str = "only by schedule and by hand";
@@ -87,6 +88,12 @@ fn stop_and_start(app: &Application<'_>, replicas: &MemberReplicas, cause: &str)
     wait("why names the ability and its limit", TIMEOUT, || {
         let why = unwrapped(&app.installation.slimfaas(&["why", "--verbose", app.name])?);
         ensure!(why.contains(ABILITY) && why.contains(cause), "{why}");
+        Ok(Some(()))
+    })?;
+    wait("the report advises an Off period", TIMEOUT, || {
+        let causes = savings::report(app)?["KeptAwakeBy"].take();
+        let remedy = causes[0]["Remedy"].to_string();
+        ensure!(remedy.contains("the mode Off"), "{causes}");
         Ok(Some(()))
     })?;
     app.check_awake(replicas)?;

@@ -188,6 +188,16 @@ fn the_advice_for_a_health_check_lets_the_group_sleep_and_other_paths_wake_it() 
     Ok(())
 }
 
+#[test]
+fn why_advises_on_a_health_check_of_a_function_without_a_group() -> Result<()> {
+    let gateway = start(&[member("web", ""), function("api", "true", &timeout(3))])?;
+
+    wait_until("why has advice", LIMIT, || {
+        ensure!(gateway.get("/function/api/health")?.status == 200);
+        Ok(run(&gateway, "why api")?.contains("Path:/health"))
+    })
+}
+
 /// With an entry in `SlimFaas/NoWake`, each caller of the API would get `200 asleep`.
 #[test]
 fn the_advice_for_a_polled_api_is_on_click() -> Result<()> {
@@ -370,7 +380,7 @@ fn commands_show_wake_and_stop_a_group() -> Result<()> {
     wait_for(&gateway, "status", "shop.default   Asleep   0/2")?;
     wait_for(&gateway, "status", "1 of 1 asleep")?;
     ensure!(!run(&gateway, "status")?.contains("REQUESTS/S"));
-    wait_for(&gateway, "report --period 7d", "shop.default   nothing")?;
+    wait_for(&gateway, "report --period 7d", "shop.default   none")?;
     ensure!(status(&gateway, "worker")?["Problems"].is_null());
 
     ensure!(run(&gateway, "wake shop")? == "group/shop is awake\n");

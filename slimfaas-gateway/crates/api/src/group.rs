@@ -97,6 +97,7 @@ impl GroupOverview {
             (GroupPhase::Asleep, RunMode::Dry) => "Would sleep",
             (GroupPhase::Stopping, RunMode::Dry) => "Would stop",
             (_, RunMode::Dry) => "Would stay up",
+            _ if self.state == FunctionState::Attention => "Attention",
             (GroupPhase::Awake, _) if ready == Some(0) => "Starting",
             (GroupPhase::Asleep, _) if self.state == FunctionState::Awake => "Partly asleep",
             (phase, RunMode::Real) => phase.into(),

@@ -19,7 +19,12 @@ pub(crate) fn nearest<'a>(
         // The difference in length is a lower bound of the edit distance, which takes quadratic
         // time.
         .filter(|name| name.chars().count().abs_diff(length) <= tolerance(name))
-        .map(|name| (strsim::levenshtein(&word, &name.to_ascii_lowercase()), name))
+        .map(|name| {
+            (
+                strsim::osa_distance(&word, &name.to_ascii_lowercase()),
+                name,
+            )
+        })
         .filter(|(distance, name)| *distance <= tolerance(name))
         .min_by_key(|(distance, _)| *distance)
         .map(|(_, name)| name)
@@ -45,6 +50,7 @@ mod tests {
         for (word, expected) in [
             ("ReplicaMin", Some("ReplicasMin")),
             ("replicasmin", Some("ReplicasMin")),
+            ("Sacle", Some("Scale")),
             ("Scales", Some("Scale")),
             ("Schedules", Some("Schedule")),
             ("Image", None),

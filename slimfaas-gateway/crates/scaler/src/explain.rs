@@ -54,6 +54,9 @@ const FEW_SECS: u64 = 10;
 /// Annotations of a function start with this; other problems are hints that need no action.
 const ANNOTATION: &str = "SlimFaas/";
 
+/// Maximum number of annotations whose problems one explanation quotes.
+const PROBLEMS_MAX: usize = 2;
+
 /// The kind of problem for which a function needs attention.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Concern {
@@ -325,7 +328,9 @@ impl ExplainInput<'_> {
 
         if self.queue.dead > 0 {
             let dead_letters = counted(self.queue.dead, "dead letter");
-            let text = format!("{dead_letters}: replay or delete.");
+            let text = format!(
+                "{dead_letters}, which `slimfaas queue dead-letters` lists: replay or delete."
+            );
             return Some(Alert::new(Concern::DeadLetters, text));
         }
 
@@ -336,11 +341,23 @@ impl ExplainInput<'_> {
             return Some(Alert::new(Concern::AgentMissing, text));
         }
 
-        let problem = self
-            .problems
-            .iter()
-            .find(|problem| problem.key.starts_with(ANNOTATION))?;
-        let text = format!("Check {}: {}", problem.key, sentence(&problem.message));
+        let mut sentences = Vec::new();
+        for problem in self.problems {
+            if problem.key.starts_with(ANNOTATION) {
+                let message = sentence(&problem.message);
+                sentences.push(format!("Check {}: {message}", problem.key));
+            }
+        }
+        if sentences.is_empty() {
+            return None;
+        }
+
+        let omitted = sentences.len().saturating_sub(PROBLEMS_MAX);
+        sentences.truncate(PROBLEMS_MAX);
+        if omitted > 0 {
+            sentences.push(format!("It has {}.", counted(omitted, "further problem")));
+        }
+        let text = sentences.join(" ");
         Some(Alert::new(Concern::Annotation, text))
     }
 

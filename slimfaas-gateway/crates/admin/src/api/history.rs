@@ -19,7 +19,7 @@ use slimfaas_scaler::{dependency_problems, explain, gitops};
 use super::access;
 use super::message::json;
 use super::state::Api;
-use crate::history::views;
+use crate::history::{History, views};
 use crate::merge::{self, CallCounters, GatewayReport};
 use crate::peers::StatusQuery;
 
@@ -150,8 +150,16 @@ fn describe(api: &Api, function: &Function) -> FunctionHistory {
     let id = &function.id;
     let view = api.registry.view();
     let history = &api.history;
-    let explanation = history.explain(function, ReasonDetail::Requests);
     let now_ms = clock::unix_millis();
+
+    // A member has no `until`, and neither has a function that would not sleep without its calls.
+    let mut explanation = history.explain(function, ReasonDetail::Requests);
+    if explanation.until.is_some()
+        && let Some(since) = explanation.since
+        && let Some(remedy) = History::remedy_for_function(function, since)
+    {
+        explanation.text += &format!(" {remedy}");
+    }
 
     let dependency_problems =
         dependency_problems(view.functions_in(&id.namespace), &*api.orchestrator)

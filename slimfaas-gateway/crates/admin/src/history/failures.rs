@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use slimfaas_model::failure::{FailureSeverity, StartFailure};
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::spec::Dependency;
+use slimfaas_model::spec::{Dependency, Pause};
 use slimfaas_orchestrator::Orchestrator;
 use slimfaas_platform::clock;
 use slimfaas_registry::decision::{Blocker, BlockerKind};
@@ -88,12 +88,17 @@ impl History {
         let dependency_id = FunctionId::new(&function.id.namespace, name);
         let view = self.registry.view();
         let dependency = view.function(&dependency_id);
-        if dependency.is_some_and(|dependency| dependency.is_kept_stopped()) {
-            let message = format!("{name} is paused, or its owner has scaled it to zero");
+        if let Some(dependency) = dependency
+            && dependency.is_kept_stopped()
+        {
+            let message = match dependency.spec.pause {
+                Some(Pause::Stopped) => format!("{name} is paused; remove its SlimFaas/Paused"),
+                _ => format!("its owner has scaled {name} to zero; scale it up again"),
+            };
             return Some(broken_start("DependencyStopped", &message));
         }
         if dependency.is_some_and(|dependency| dependency.live.decision().is_off()) {
-            let message = format!("{name} is off by its schedule; use `slimfaas wake --for`");
+            let message = format!("{name} is off by its schedule; run `slimfaas wake {name}`");
             return Some(broken_start("DependencyStopped", &message));
         }
 

@@ -52,6 +52,8 @@ struct GroupOutlook {
     failed_write: Option<Arc<str>>,
     awaits_turn: bool,
     is_sleep_requested: bool,
+    /// Only the inactivity timeout keeps the group up.
+    is_timeout_running: bool,
     is_being_restored: bool,
     calendar: CalendarState,
     ability: SleepAbility,
@@ -260,9 +262,13 @@ fn outlook(
 
     let decision = members.first().map(|member| member.live.planned());
     let decision = decision.unwrap_or_default();
+    let summary = reasons.summarize(detail);
     let mut outlook = GroupOutlook {
         asleep_for: last_stop.map(|at| Duration::from_millis(now_ms.saturating_sub(at))),
-        reasons: reasons.summarize(detail).map(|summary| summary.text),
+        is_timeout_running: summary
+            .as_ref()
+            .is_some_and(|summary| summary.sleeps_in.is_some()),
+        reasons: summary.map(|summary| summary.text),
         cause: reasons.deciding().next().map(ListedReason::clause),
         drain_left: members
             .iter()
@@ -360,9 +366,10 @@ fn describe_state(group: &GroupOverview, outlook: &GroupOutlook) -> String {
     if let Some(names) = join_names(&outlook.slow_members) {
         text += &format!(" Slow to start: {names}.");
     }
-    text += &member_list_suffix(group, "Failing", |member| member.failing);
     text += &member_list_suffix(group, "Paused", |member| member.paused.is_some());
-    text
+
+    let failing = member_list_suffix(group, "Failing", |member| member.failing);
+    format!("{failing} {text}").trim_start().to_owned()
 }
 
 fn describe_dry_run(group: &GroupOverview, outlook: &GroupOutlook) -> String {
@@ -399,11 +406,19 @@ fn describe_starting(group: &GroupOverview, outlook: &GroupOutlook) -> String {
 }
 
 fn describe_awake(outlook: &GroupOutlook) -> String {
+    const REQUESTED: &str = "An operator has asked it to sleep as soon as it is unused.";
+
     let reasons = outlook.reasons.as_deref().unwrap_or("Awake.");
-    if outlook.is_sleep_requested {
-        return format!("An operator has asked it to sleep as soon as it is unused. {reasons}");
+    if !outlook.is_sleep_requested {
+        return reasons.to_owned();
     }
-    reasons.to_owned()
+
+    // The request ends the inactivity timeout, so the time that is left of it would be wrong.
+    if outlook.is_timeout_running {
+        REQUESTED.to_owned()
+    } else {
+        format!("{REQUESTED} {reasons}")
+    }
 }
 
 fn describe_stopping(group: &GroupOverview, outlook: &GroupOutlook) -> String {
@@ -598,6 +613,29 @@ mod tests {
             FunctionState::Attention
         );
         assert!(describe(&group, &outlook).ends_with("Slow to start: web."));
+    }
+
+    #[test]
+    fn a_failing_member_comes_first_and_sets_the_label() {
+        let mut group = explain(GroupPhase::Awake, &[], vec![member("web")]);
+        group.members[0].failing = true;
+        let outlook = GroupOutlook::default();
+        group.state = state(group.phase, &group.members, &outlook);
+
+        assert_eq!(describe(&group, &outlook), "Failing: web. Awake.");
+        assert_eq!(group.state_label(), "Attention");
+    }
+
+    #[test]
+    fn a_request_for_sleep_hides_the_rest_of_the_timeout() {
+        let outlook = GroupOutlook {
+            reasons: Some("Sleeps in 4 min unless called.".to_owned()),
+            is_sleep_requested: true,
+            is_timeout_running: true,
+            ..GroupOutlook::default()
+        };
+
+        assert!(describe_awake(&outlook).ends_with("as soon as it is unused."));
     }
 
     #[test]

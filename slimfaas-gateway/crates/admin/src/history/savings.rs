@@ -23,10 +23,11 @@ use slimfaas_platform::metrics::{Instruments, Reader, Series};
 use slimfaas_platform::{clock, drain};
 use slimfaas_registry::metrics::group_labels;
 use slimfaas_registry::view::{Function, by_group};
+use slimfaas_scaler::explain::{present_example, span};
 use tokio::time::{sleep, timeout};
 
 use self::ledger::{GroupRecord, SavingsLedger, record_key};
-use super::History;
+use super::{History, reading_time};
 
 /// Time between two samples, and so the largest error of one stop or start.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
@@ -247,6 +248,24 @@ impl History {
         let cause = report.obstacle?;
         Some(format!(
             "It rarely sleeps, mostly because {cause}. {remedy}"
+        ))
+    }
+
+    /// Returns the advice for a function outside of any group, if a health check seems to have kept
+    /// it awake since the Unix time `awake_since_ms`. Such a function has no report.
+    pub(crate) fn remedy_for_function(function: &Function, awake_since_ms: u64) -> Option<String> {
+        let now = reading_time();
+        let awake_for = Duration::from_millis(now.unix_millis.saturating_sub(awake_since_ms));
+        let timeout = function.live.planned().idle_timeout;
+        if awake_for < timeout.saturating_mul(causes::TIMEOUTS_OBSERVED_MIN) {
+            return None;
+        }
+
+        let example = present_example(function, now)?;
+        let remedy = causes::health_check_remedy(&example)?;
+        Some(format!(
+            "It has not slept for {}. {remedy}",
+            span(awake_for)
         ))
     }
 

@@ -126,7 +126,7 @@ pub(super) fn group_name(name: &str, namespace: &str) -> String {
 
 pub(super) fn format_requests(requests: Resources) -> String {
     if requests.is_zero() {
-        return "nothing".to_owned();
+        return "none".to_owned();
     }
     let cpus = requests.cpu_millis as f64 / 1000.0;
     format!("{cpus} CPU, {}", format_bytes(requests.memory_bytes))
@@ -307,7 +307,7 @@ mod tests {
 
         let expected = "\
 GROUP   STATE    READY   SLEPT/24H   FREED               REASON
-pr-3    Awake    0/0     1.5 h       nothing             Why.
+pr-3    Awake    0/0     1.5 h       none                Why.
 pr-1    Asleep   0/0     1.5 h       0.25 CPU, 1.0 GiB   Why.
 pr-2    Asleep   0/0     1.5 h       0.5 CPU, 2.0 GiB    Why.
 

@@ -176,7 +176,8 @@ impl<'a> ReplicaProber<'a> {
             return None;
         }
         Some(format!(
-            "nothing listens at {address} yet; the server must use the port in $PORT or {{port}}"
+            "nothing listens at {address} yet; unless the server just starts slowly, check that it \
+             uses the port in $PORT or {{port}}"
         ))
     }
 

@@ -476,7 +476,10 @@ impl ListedReason<'_> {
             && example.state == UseState::Open
         {
             let age = span(self.now.age_of(&example));
-            text += &format!(" Open for {age}: {}.", example.client());
+            text += &format!(
+                " Open for {age}: {}. Close it to allow sleep.",
+                example.client()
+            );
         }
 
         let callers = self.function.direct_connections().callers;
@@ -515,7 +518,7 @@ fn count_traffic(function: &Function, now: Tick) -> (&'static str, String) {
 
     if usage.direct.open == 0 {
         let requests = counted(usage.waiting(), "request");
-        return ("in use", format!("{requests} not answered yet"));
+        return ("in use", format!("{requests} not finished yet"));
     }
     let mut amount = format!("{} open", counted(usage.direct.open, "direct connection"));
     if !usage.direct.callers.is_empty() {

@@ -243,12 +243,21 @@ fn required_action_comes_first() {
 
     let mut input = function(0, 0, &idle);
     input.queue.dead = 3;
-    let text = format!("3 dead letters: replay or delete. {asleep}");
+    let text = format!(
+        "3 dead letters, which `slimfaas queue dead-letters` lists: replay or delete. {asleep}"
+    );
     check(&input, Attention, &text);
 
     input.queue.dead = 0;
     input.problems = &annotation;
     let text = format!("Check SlimFaas/ReplicasMin: \"two\" is not a number. {asleep}");
+    check(&input, Attention, &text);
+
+    let several = ["A", "B", "C"].map(|name| Problem::new(format!("SlimFaas/{name}"), "unknown"));
+    input.problems = &several;
+    let text = format!(
+        "Check SlimFaas/A: unknown. Check SlimFaas/B: unknown. It has 1 further problem. {asleep}"
+    );
     check(&input, Attention, &text);
 
     input.problems = &hint;

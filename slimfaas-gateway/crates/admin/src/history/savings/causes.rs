@@ -12,7 +12,7 @@ use super::ledger::{CauseKind, RecordedCause};
 const RARE_SLEEP_RATIO: f64 = 0.25;
 
 /// Inactivity timeouts for which a group has to be observed before its sleep counts as rare.
-const TIMEOUTS_OBSERVED_MIN: u32 = 3;
+pub(super) const TIMEOUTS_OBSERVED_MIN: u32 = 3;
 
 /// Last segments of the paths of health checks. The gateway must answer no other path in place of
 /// the application.
@@ -101,22 +101,26 @@ fn describe(cause: &RecordedCause, tenant: Option<&str>) -> String {
 
 fn remedy(cause: &RecordedCause) -> Option<String> {
     match cause.kind {
-        CauseKind::Client => Some(match health_check(&client_of(cause)) {
-            Some(path) => format!(
-                "If that is a health check, add Path:{path} to SlimFaas/NoWake. During sleep, \
-                 SlimFaas then answers that path and all below it with 200 and the text \"asleep\"."
-            ),
-            None => ON_CLICK.to_owned(),
-        }),
+        CauseKind::Client => {
+            health_check_remedy(&client_of(cause)).or_else(|| Some(ON_CLICK.to_owned()))
+        }
         CauseKind::Obstacle => Some(OFF.to_owned()),
         CauseKind::Other => None,
     }
 }
 
-fn health_check(client: &UseExample) -> Option<&str> {
+/// Returns the advice for a request, if that looks like a health check.
+pub(super) fn health_check_remedy(client: &UseExample) -> Option<String> {
     let path = client.plain_path()?;
     let (_, last_segment) = path.rsplit_once('/')?;
-    HEALTH_CHECKS.contains(&last_segment).then_some(path)
+    if !HEALTH_CHECKS.contains(&last_segment) {
+        return None;
+    }
+
+    Some(format!(
+        "If that is a health check, add Path:{path} to SlimFaas/NoWake. During sleep, SlimFaas \
+         then answers that path and all below it with 200 and the text \"asleep\"."
+    ))
 }
 
 #[cfg(test)]

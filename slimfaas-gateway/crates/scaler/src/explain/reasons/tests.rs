@@ -131,7 +131,7 @@ async fn counts_the_present_traffic() {
     let calls = &web.live.calls;
 
     calls.waiting.enter();
-    assert_eq!(text(&web, Callers), "In use: 1 request not answered yet.");
+    assert_eq!(text(&web, Callers), "In use: 1 request not finished yet.");
 
     calls.in_flight.enter();
     let expected = "Busy: 1 request in flight, 1 more waits for a slot.";
@@ -142,7 +142,7 @@ async fn counts_the_present_traffic() {
     web.live.examples.report_peers(Some(relay));
     assert_eq!(text(&web, Callers), "In use: 1 relayed connection open.");
     let expected = "web is in use: 1 relayed connection open. Open for a few seconds: a \
-                    connection from bank/web.";
+                    connection from bank/web. Close it to allow sleep.";
     assert_eq!(text_of_group(&[web]), expected);
 }
 

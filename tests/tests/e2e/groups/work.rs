@@ -130,7 +130,7 @@ fn check_work_finishes(app: &Application<'_>, explanation: &str) -> Result<()> {
     Ok(())
 }
 
-pub(super) fn worker(command: &str) -> String {
+fn worker(command: &str) -> String {
     include_str!("manifests/worker.yaml").replace("${COMMAND}", command)
 }
 

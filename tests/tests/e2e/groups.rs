@@ -23,6 +23,7 @@ mod mornings;
 mod on_click;
 mod operators;
 mod overlaps;
+mod overload;
 mod policies;
 mod probes;
 mod proxies;
@@ -208,4 +209,12 @@ fn thirty_groups_share_one_schedule() -> Result<()> {
         .then_alone(mornings::probes_and_requests_get_their_cpu)
         .copies(31);
     scenario::run("thirty", &[], &[morning])
+}
+
+#[test]
+#[ignore = "overloads the machine: cargo xtask test --soak"]
+fn work_finishes_on_an_overloaded_node() -> Result<()> {
+    let scenario = GroupScenario::new("load", overload::computing_workers_finish)
+        .copies(1 + overload::WORKERS);
+    scenario::run("overload", &[], &[scenario])
 }

@@ -10,7 +10,7 @@ use super::application::Application;
 use super::shop::POSTGRES;
 use crate::e2e::cluster::{TIMEOUT, wait};
 
-const REDIS: &str = include_str!("manifests/redis.yaml");
+pub(super) const REDIS: &str = include_str!("manifests/redis.yaml");
 
 /// Five of these timeouts last longer than a stop and the 25 s that Sidekiq then gives its jobs.
 const WORK_IDLE: Duration = Duration::from_secs(12);
@@ -130,7 +130,7 @@ fn check_work_finishes(app: &Application<'_>, explanation: &str) -> Result<()> {
     Ok(())
 }
 
-fn worker(command: &str) -> String {
+pub(super) fn worker(command: &str) -> String {
     include_str!("manifests/worker.yaml").replace("${COMMAND}", command)
 }
 

@@ -26,7 +26,8 @@ pub trait WishHandler: Sync {
         verb: WishVerb,
     ) -> BoxFuture<'a, Result<(), String>>;
 
-    /// Describes a state, in a text that neither time nor traffic changes. `None` if it is unknown.
+    /// Describes a state, in a text that neither time nor traffic changes. `None` until the
+    /// scaler has decided.
     fn summarize(&self, members: &[Arc<Function>]) -> Option<String>;
 
     /// Returns the savings of a namespace's groups as JSON, if they are recorded.

@@ -202,7 +202,7 @@ impl StatusWriter<'_> {
             None => StatusData::new(),
         };
 
-        let mut data = self.summarize(namespace).await;
+        let mut data = self.summarize(namespace).await?;
         data.extend(turn.outcomes.clone());
         data.insert(GATEWAY.to_owned(), gateway.clone());
         if let Some(excess) = excess {
@@ -300,25 +300,28 @@ impl StatusWriter<'_> {
         subjects
     }
 
-    async fn summarize(&self, namespace: &str) -> StatusData {
+    /// Fails while a state is unknown, as on a new leader, since a reader would miss its subject.
+    async fn summarize(&self, namespace: &str) -> Result<StatusData, RequestError> {
         let mut data = StatusData::new();
         let mut bytes = 0;
 
         // Groups come first.
         for (key, members) in self.subjects(namespace).into_iter().rev() {
             tokio::task::consume_budget().await;
-            if key.len() <= NAME_MAX
-                && let Some(state) = self.handler.summarize(&members)
-            {
-                bytes += key.len() + state.len();
-                if bytes > STATES_BYTES_MAX {
-                    data.insert("truncated".to_owned(), "true".to_owned());
-                    break;
-                }
-                data.insert(key, state);
+            if key.len() > NAME_MAX {
+                continue;
             }
+
+            let state = self.handler.summarize(&members);
+            let state = state.ok_or(RequestError::Outdated)?;
+            bytes += key.len() + state.len();
+            if bytes > STATES_BYTES_MAX {
+                data.insert("truncated".to_owned(), "true".to_owned());
+                break;
+            }
+            data.insert(key, state);
         }
-        data
+        Ok(data)
     }
 
     /// Returns the entries of the status for all `wishes`.

@@ -372,14 +372,14 @@ impl ReplicaState {
         self.pod.message = message;
     }
 
-    pub(crate) fn set_unhealthy(&mut self, message: &str) {
+    pub(crate) fn set_unhealthy(&mut self, severity: FailureSeverity, message: &str) {
         if let Some(last) = &self.failure
-            && last.severity > FailureSeverity::Slow
+            && last.severity > severity
         {
             return;
         }
 
-        let failure = StartFailure::new(FailureSeverity::Slow, "Unhealthy", message);
+        let failure = StartFailure::new(severity, "Unhealthy", message);
         self.failure = Some(failure);
     }
 }

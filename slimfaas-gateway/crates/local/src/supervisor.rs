@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
 use parking_lot::Mutex;
-use slimfaas_model::failure::StartFailure;
+use slimfaas_model::failure::{FailureSeverity, StartFailure};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::spec::Dependency;
 use slimfaas_orchestrator::logs::{LogError, LogStream, ReplicaLog};
@@ -328,10 +328,15 @@ impl LocalOrchestrator {
 
     /// Records why the health check of a running replica fails, unless an earlier exit explains
     /// more.
-    pub(crate) fn set_unhealthy(&self, replica: &Replica, message: &str) {
+    pub(crate) fn set_unhealthy(
+        &self,
+        replica: &Replica,
+        severity: FailureSeverity,
+        message: &str,
+    ) {
         let mut state = replica.owner.lock();
         if let Some(tracked) = state.replica_mut(replica.index) {
-            tracked.set_unhealthy(message);
+            tracked.set_unhealthy(severity, message);
         }
     }
 

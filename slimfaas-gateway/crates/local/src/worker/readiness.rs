@@ -6,6 +6,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use rustix::process::Pid;
+use slimfaas_model::failure::FailureSeverity;
 use slimfaas_orchestrator::probe::{self, HealthPolicy, NeverReady, Probe, StartPolicy};
 use slimfaas_platform::clock::{self, Instant};
 use slimfaas_registry::pod::PodState;
@@ -154,7 +155,8 @@ impl<'a> ReplicaProber<'a> {
                 tracing::warn!(pod = %self.replica.pod, "not ready: {message}");
                 is_logged = true;
             }
-            self.orchestrator.set_unhealthy(self.replica, &message);
+            self.orchestrator
+                .set_unhealthy(self.replica, FailureSeverity::Slow, &message);
         }
     }
 
@@ -194,8 +196,13 @@ impl<'a> ReplicaProber<'a> {
                 self.set_state(PodState::Ready, address);
             } else {
                 self.set_state(PodState::Starting, address);
-                let message = format!("the health check at {address} no longer passes");
-                self.orchestrator.set_unhealthy(self.replica, &message);
+                let message = format!(
+                    "it was ready, but its health check at {address} no longer passes; see \
+                     `slimfaas logs {}`",
+                    self.replica.function.name
+                );
+                self.orchestrator
+                    .set_unhealthy(self.replica, FailureSeverity::Delayed, &message);
             }
         })
         .await

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use slimfaas_model::access::caller::Caller;
-use slimfaas_orchestrator::probe::NeverReady;
+use slimfaas_orchestrator::probe::{NeverReady, Unhealthy};
 use slimfaas_platform::clock;
 use slimfaas_registry::pod::PodState;
 use slimfaas_registry::start::StartPhase;
@@ -109,7 +109,7 @@ impl ReplicaTask<'_> {
             }
             wait_result = process.wait() => self.report_crash(&wait_result, started_at.elapsed()),
             Err(error) = prober.watch_process(pid, port) => {
-                self.stop_unready(process, error).await
+                self.stop_unready(process, port, error).await
             }
         }
     }
@@ -171,18 +171,31 @@ impl ReplicaTask<'_> {
         tracing::warn!(pod = %self.replica.pod, status, "process exited unexpectedly");
 
         let reason = match outcome {
-            Ok(exit) => describe(*exit, self.launch.binary()),
+            Ok(exit) => describe(*exit, self.launch.binary(), &self.replica.function.name),
             Err(error) => error.to_string(),
         };
         ReplicaEnd::Exited { uptime, reason }
     }
 
     /// Ends a process that has exceeded its startup timeout.
-    async fn stop_unready(&self, process: ChildProcess, error: NeverReady) -> ReplicaEnd {
+    async fn stop_unready(
+        &self,
+        process: ChildProcess,
+        port: u16,
+        error: NeverReady,
+    ) -> ReplicaEnd {
         let pod = &self.replica.pod;
         tracing::warn!(%pod, %error, "process did not become ready; stopping it");
 
-        let reason = format!("its process did not become ready: {error}");
+        let reason = if let Unhealthy::Connect(_) = error.last {
+            format!(
+                "nothing has listened on port {port} within {} s; make the server use the port in \
+                 $PORT or {{port}}, or give it a longer startup timeout",
+                error.startup_timeout.as_secs_f32()
+            )
+        } else {
+            format!("its process did not become ready: {error}")
+        };
         self.orchestrator.set_failed(self.replica, &reason);
         process.terminate().await;
 
@@ -222,12 +235,14 @@ impl ReplicaTask<'_> {
 }
 
 /// Explains why a process exited, and what to check.
-fn describe(status: ExitStatus, binary: &str) -> String {
+fn describe(status: ExitStatus, binary: &str, name: &str) -> String {
     match (status.code(), status.signal()) {
         (Some(EXIT_NOT_STARTED), _) => {
             format!("{binary} cannot be started; check that it exists and may be executed")
         }
-        (Some(code), _) => format!("its process ended with exit code {code}; see `slimfaas logs`"),
+        (Some(code), _) => {
+            format!("its process ended with exit code {code}; see `slimfaas logs {name}`")
+        }
         (None, Some(signal)) => format!("its process was killed by signal {signal}"),
         (None, None) => "its process ended".to_owned(),
     }

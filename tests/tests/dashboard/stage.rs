@@ -61,13 +61,13 @@ const SHOP: &[(&str, &str, Example)] = &[
         example("Awake", &[(60.0, 1, 1, 0)], (61.0, Some(9), 0.0), EMPTY, 900.0)),
     ("recommendations", "Last request 3 min ago, by monitoring/prober. Sleeps in 1 min unless called.",
         example("Awake", &[(60.0, 0, 0, 0), (14.0, 1, 0, 0), (13.8, 1, 1, 0)], (0.0, Some(130), 0.0), EMPTY, 6200.0)),
-    ("geocoder", "Asleep for 23 min, after 5 min without a request. Wakes on the next request.",
+    ("geocoder", "Asleep for 23 min. Wakes on the next request.",
         example("Asleep", &[(60.0, 0, 0, 0), (37.0, 1, 0, 0), (36.6, 1, 1, 0), (23.0, 0, 0, 0)], IDLE, EMPTY, 3700.0)),
     ("newsletter", "Asleep for 19 h. Wakes on the next request.",
         example("Asleep", &[(60.0, 0, 0, 0)], IDLE, EMPTY, 1200.0)),
-    ("pdf-export", "Asleep for 34 min, after 5 min without a request. Wakes on the next request.",
+    ("pdf-export", "Asleep for 34 min. Wakes on the next request.",
         example("Asleep", &[(60.0, 1, 1, 0), (34.0, 0, 0, 0)], IDLE, EMPTY, 4400.0)),
-    ("translations", "Asleep for 12 min, after 5 min without a request. Wakes on the next request.",
+    ("translations", "Asleep for 12 min. Wakes on the next request.",
         example("Asleep", &[(60.0, 0, 0, 0), (55.0, 1, 1, 0), (48.0, 0, 0, 0), (19.0, 1, 0, 0), (18.8, 1, 1, 0), (12.0, 0, 0, 0)], IDLE, EMPTY, 2000.0)),
 ];
 

@@ -101,7 +101,7 @@ fn history_says_why() -> Result<()> {
         let is_recorded = history["Entries"][0]["Text"] == "Scaled from 1 to 0";
         Ok((history["State"] == "Asleep" && is_recorded).then_some(history))
     })?;
-    let because = "Just fell asleep, after 3 s without a request. Wakes on the next request.";
+    let because = "Just fell asleep. Wakes on the next request.";
     assert_eq!(asleep["Reason"], because);
     assert_eq!(asleep["Until"], Value::Null);
 
@@ -128,7 +128,8 @@ fn broken_function_says_what_to_check() -> Result<()> {
         let history = history(&gateway, "broken")?;
         Ok((history["State"] == "Attention").then_some(history))
     })?;
-    let reason = "Cannot start for 10 s: its process ended with exit code 1; see `slimfaas logs`.";
+    let reason =
+        "Cannot start for 10 s: its process ended with exit code 1; see `slimfaas logs broken`.";
     // The duration in the reason keeps growing.
     let (before, after) = reason.split_once("10 s").context("a duration")?;
     assert!(
@@ -224,6 +225,24 @@ fn names_denied_callers_and_ignores_forged_agent_reports() -> Result<()> {
         "{text}"
     );
     Ok(())
+}
+
+#[test]
+fn a_server_on_another_port_is_told_the_right_one() -> Result<()> {
+    const DEAF: &str = r#"  deaf:
+    command: [sleep, "600"]
+    health: { startupTimeoutSeconds: 1 }
+    annotations: { SlimFaas/Function: "true", SlimFaas/ReplicasMin: "1" }
+"#;
+    let dir = Scratch::new("why-deaf")?;
+    let gateway = gateway(&dir, DEAF)?;
+
+    eventually("the reason names the port", LIMIT, || {
+        let reason = history(&gateway, "deaf")?["Reason"].to_string();
+        Ok(reason
+            .contains("nothing has listened on port")
+            .then_some(()))
+    })
 }
 
 #[test]

@@ -31,7 +31,6 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_orchestrator::ScaleError;
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_registry::Registry;
-use slimfaas_registry::start::StartReceipt;
 use slimfaas_registry::view::Function;
 use slimfaas_scaler::ScaleObserver;
 use slimfaas_scaler::decide::{Decision, Reason};
@@ -127,6 +126,12 @@ impl History {
         }
     }
 
+    fn is_decided(&self, id: &FunctionId) -> bool {
+        let records = self.records.lock();
+        let record = records.functions.get(id);
+        record.is_some_and(|record| record.observation().is_some())
+    }
+
     /// Returns whether this gateway was the scaling leader in its scaler's last pass.
     pub(crate) fn is_leader(&self) -> bool {
         self.records.lock().is_leader
@@ -134,17 +139,9 @@ impl History {
 
     /// Returns the events of a function, newest first.
     pub(crate) fn entries(&self, id: &FunctionId) -> Vec<HistoryEntry> {
-        self.refresh(id);
-
         let records = self.records.lock();
         let record = records.functions.get(id);
         record.map(FunctionRecord::entries).unwrap_or_default()
-    }
-
-    /// Returns the last cold start that a request on this gateway waited for.
-    pub(crate) fn cold_start(&self, id: &FunctionId) -> Option<StartReceipt> {
-        self.refresh(id);
-        self.records.lock().functions.get(id)?.cold_start()
     }
 
     /// Records an event that cannot be derived from the registry.
@@ -173,13 +170,11 @@ impl History {
     /// Records errors and removes expired history. Runs once a minute.
     fn sweep(&self) {
         let now = clock::unix_millis();
-        let view = Arc::clone(&self.registry.view());
         let mut records = self.records.lock();
+        // The view is read last, so that it has every function with a new record.
+        let view = Arc::clone(&self.registry.view());
         for function in view.iter() {
-            records.change(&function.id, |record| {
-                record.import_cold_start(function);
-                record.count_errors(function, now);
-            });
+            records.change(&function.id, |record| record.count_errors(function, now));
         }
 
         records.forget_until(now.saturating_sub(RETENTION_MS));
@@ -194,15 +189,6 @@ impl History {
         let mut records = self.records.lock();
         for (id, previous) in functions {
             records.change(&id, |record| record.continue_from(previous));
-        }
-    }
-
-    /// Imports the function's latest cold start.
-    fn refresh(&self, id: &FunctionId) {
-        if let Some(function) = self.registry.view().function(id) {
-            self.records
-                .lock()
-                .change(id, |record| record.import_cold_start(function));
         }
     }
 }

@@ -15,10 +15,6 @@ pub(crate) const ENTRIES_MAX: usize = 64;
 /// Maximum gap between equal entries that are merged, in milliseconds.
 pub(crate) const MERGED_WITHIN_MS: u64 = 15 * 60 * 1000;
 
-/// Cold starts that end within this many milliseconds are one start, with callers on several
-/// gateways.
-const SAME_START_MS: u64 = 1000;
-
 /// One gateway's view of a function or a group.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct GatewayReport<T> {
@@ -98,7 +94,7 @@ fn split_off_leader<T>(reports: Vec<GatewayReport<T>>) -> Option<(T, Vec<T>)> {
 fn is_own_entry(kind: HistoryKind, counters: CallCounters) -> bool {
     match kind {
         HistoryKind::Operator => true,
-        HistoryKind::Start | HistoryKind::Errors => counters == CallCounters::PerGateway,
+        HistoryKind::Errors => counters == CallCounters::PerGateway,
         HistoryKind::Scaled
         | HistoryKind::Replica
         | HistoryKind::Template
@@ -133,15 +129,7 @@ fn condense(mut entries: Vec<HistoryEntry>) -> Vec<HistoryEntry> {
     entries.sort_by_key(|entry| u64::MAX - entry.at);
 
     let mut condensed: Vec<HistoryEntry> = Vec::new();
-    let mut later_start_ms = None;
     for entry in entries {
-        if entry.kind == HistoryKind::Start {
-            if later_start_ms.is_some_and(|later| later <= entry.at + SAME_START_MS) {
-                continue;
-            }
-            later_start_ms = Some(entry.at);
-        }
-
         match condensed.last_mut() {
             Some(later) if is_repetition(&entry, later) => {
                 later.count = later.count.saturating_add(entry.count);
@@ -182,12 +170,10 @@ mod tests {
         let follower = json!([
             entry(70_000, "Operator", "Queue purged", 1),
             entry(60_000, "Errors", "Answered with 5xx", 80),
-            entry(5100, "Start", "Cold start of 2 s", 1),
             entry(3010, "Scaled", "Scaled from 0 to 1", 1),
         ]);
         let leader = json!([
             entry(61_000, "Errors", "Answered with 5xx", 2),
-            entry(5000, "Start", "Cold start of 1 s", 1),
             entry(3000, "Scaled", "Scaled from 0 to 1", 1),
         ]);
 
@@ -221,13 +207,13 @@ mod tests {
 
     #[test]
     fn each_event_counts_once() {
-        let entries = [(70_000, 1), (61_000, 82), (5100, 1), (3000, 1)];
+        let entries = [(70_000, 1), (61_000, 82), (3000, 1)];
         check(CallCounters::PerGateway, &entries, [5, 6]);
     }
 
     #[test]
     fn shared_counters_are_not_added() {
-        let entries = [(70_000, 1), (61_000, 2), (5000, 1), (3000, 1)];
+        let entries = [(70_000, 1), (61_000, 2), (3000, 1)];
         check(CallCounters::Shared, &entries, [5, 3]);
     }
 }

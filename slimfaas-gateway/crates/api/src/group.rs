@@ -17,7 +17,7 @@ pub struct GroupOverview {
     pub name: String,
     /// Namespace of all members.
     pub namespace: String,
-    /// In a dry run, the phase and the hours slept are those that the group would have.
+    /// In a dry run, the phase is the one that the group would have.
     #[serde(default)]
     pub run_mode: RunMode,
     /// The state of the group as a whole.
@@ -36,8 +36,6 @@ pub struct GroupOverview {
     pub awaited: Vec<String>,
     /// Connections that the gateways relay, and that their restart would close.
     pub relayed_connections: u32,
-    /// Hours at zero replicas in the last 24 hours.
-    pub hours_slept: f64,
     /// CPU and memory requests that stopped and frozen pods leave to others now, or would in a dry
     /// run.
     #[serde(default, skip_serializing_if = "Resources::is_zero")]

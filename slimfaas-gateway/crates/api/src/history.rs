@@ -108,8 +108,6 @@ pub enum HistoryKind {
     Queue,
     /// An event of a job.
     Job,
-    /// A request waited for a cold start.
-    Start,
     /// Calls were answered with 5xx.
     Errors,
     /// An operator changed the queue.

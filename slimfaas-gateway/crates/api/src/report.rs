@@ -19,6 +19,8 @@ pub struct SavingsReport {
     pub groups: Vec<GroupReport>,
     /// The groups that were deleted during the period. A tenant's report has none.
     pub removed: RemovedGroups,
+    /// Number of functions outside of any group, which the report does not cover.
+    pub single_functions: usize,
 }
 
 /// The real savings of groups that no longer exist.

@@ -59,13 +59,16 @@ pub(super) fn render_group(group: &GroupOverview, length: WhyLength) -> String {
     page.text
 }
 
-/// Returns whether the short output names a member: it has a problem, or its state is not the
-/// group's.
+/// Returns whether the short output names a member: it has a problem or a pause, or its state is
+/// not the group's.
 fn stands_out(member: &MemberOverview, group: &GroupOverview) -> bool {
     let is_left_up = matches!(group.phase, GroupPhase::Idle | GroupPhase::Asleep)
         && member.state == FunctionState::Awake
         && (member.stays_up || !group.run_mode.is_dry());
-    member.state == FunctionState::Attention || is_left_up || group.awaited.contains(&member.name)
+    member.state == FunctionState::Attention
+        || member.paused.is_some()
+        || is_left_up
+        || group.awaited.contains(&member.name)
 }
 
 /// Returns those figures of a group that are not zero, in sentences.
@@ -76,9 +79,6 @@ fn group_figures(group: &GroupOverview) -> String {
             " Connections relayed by the gateways: {}.",
             group.relayed_connections
         );
-    }
-    if group.hours_slept > 0.0 && !group.run_mode.is_dry() {
-        text += &format!(" Slept {} of the last 24 hours.", group.hours_slept);
     }
     if !group.saved_requests.is_zero() && !group.run_mode.is_dry() {
         let cpu_millis = group.saved_requests.cpu_millis;
@@ -491,7 +491,7 @@ mod tests {
         let overview = serde_json::json!({
             "Name": "shop", "Namespace": "shop", "Phase": phase, "State": "Awake", "Reason": reason,
             "Reasons": [reason, "No request yet."], "Awaited": [], "RelayedConnections": 2,
-            "HoursSlept": 3, "Advice": ["Configure Argo CD."], "Members": members,
+            "Advice": ["Configure Argo CD."], "Members": members,
         });
         serde_json::from_value(overview).unwrap()
     }

@@ -300,8 +300,9 @@ pub enum Reason {
     RunningJob(Arc<str>),
     /// The group is not in use, and the Job of this name has no running pod.
     StuckJob(Arc<str>),
-    /// During `OnClick`, a running Job or a held function has called, directly or through others.
-    CalledForJobOrHold,
+    /// During `OnClick`, a running Job or a held function has called, through this caller or
+    /// as it. The caller may be another tenant's.
+    CalledForJobOrHold(FunctionId),
     /// The Job of this name runs for a CronJob that is due at most once a day.
     DailyJob(Arc<str>),
 }

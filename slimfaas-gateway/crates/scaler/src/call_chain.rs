@@ -23,7 +23,7 @@ const VISITED_MAX: usize = 256;
 /// The latest call of a function or a Job to a function.
 #[derive(Clone)]
 pub(crate) struct RecentCall {
-    caller: FunctionId,
+    pub(crate) caller: FunctionId,
     pub(crate) target: FunctionId,
     /// The time of the call, or of its last renewal.
     pub(crate) at: Tick,

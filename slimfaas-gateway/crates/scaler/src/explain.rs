@@ -27,8 +27,8 @@ use slimfaas_registry::view::Function;
 
 pub use self::queue::QueueSummary;
 pub use self::reasons::{
-    ListedReason, ReadingTime, ReasonDetail, ReasonList, ReasonSummary, because, obstacle_behind,
-    present_example,
+    ListedReason, ReadingTime, ReasonDetail, ReasonList, ReasonSummary, WAKE_UP, because,
+    obstacle_behind, present_example,
 };
 pub use self::summary::summarize;
 use crate::decide::{Decision, Reason, ReplicaConflict};
@@ -100,6 +100,8 @@ pub struct Explanation {
 pub struct ExplainInput<'a> {
     /// Current time, in Unix milliseconds.
     pub now: u64,
+    /// The function's name as an argument of `slimfaas`.
+    pub name: &'a str,
     /// The function's parsed annotations.
     pub spec: &'a FunctionSpec,
     /// Problems with the function's configuration.
@@ -121,18 +123,16 @@ pub struct ExplainInput<'a> {
     pub decision: Option<(&'a Decision, Duration)>,
     /// Time since the replicas last changed between none, starting and ready.
     pub unchanged_for: Option<Duration>,
-    /// The cause of the present replicas.
-    pub scale_cause: ScaleCause,
     /// The error with which the orchestrator refuses to scale the function.
     pub refused: Option<&'a str>,
     /// A scale-down waits for calls to end.
     pub is_draining: bool,
     /// The failure that keeps a pod from becoming ready.
     pub failure: Option<Failure<'a>>,
+    /// The failure of an earlier start, in a sentence.
+    pub last_failure: Option<&'a str>,
     /// The step that a start is waiting for.
     pub start_step: Option<&'static str>,
-    /// This gateway knows of a call.
-    pub was_called: bool,
     /// Freeze state of the pods; `None` if freezing is not enabled.
     pub frozen: Option<FrozenPods>,
     /// The reason why the function's Services do not allow it to sleep.
@@ -174,24 +174,9 @@ impl fmt::Display for NextWake {
         f.write_str(match self {
             Self::ByAnyRequest => "Wakes on the next request.",
             Self::UnlessListed => "Wakes on the next request that SlimFaas/NoWake does not list.",
-            Self::AfterFailure => {
-                "Its last start failed. The next request tries again, and `slimfaas why` then \
-                 gives the cause."
-            }
+            Self::AfterFailure => "Its last start failed, and the next request tries again.",
         })
     }
-}
-
-/// The cause of the last change of a function's replicas.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum ScaleCause {
-    /// A gateway has applied the function's annotations, or the cause is not known.
-    #[default]
-    Rules,
-    /// An operator has asked for sleep.
-    SleepRequest,
-    /// Another client than a gateway has set the replicas.
-    OtherClient,
 }
 
 /// The reason why a pod has not become ready since the function was last ready.
@@ -222,7 +207,7 @@ pub fn explain(input: &ExplainInput<'_>) -> Explanation {
     if input.spec.group.is_none() {
         text += &describe_ability(input.ability());
     }
-    text += &input.queue.describe_waits();
+    text += &input.queue.describe_waits(input.name);
     let since = input.unchanged_for.map(|age| input.unix_millis_ago(age));
     let until = input
         .sleeps_in(state)
@@ -256,7 +241,7 @@ impl ExplainInput<'_> {
     /// Returns the most urgent problem, if any. Only a minor one is followed by `state_text`.
     fn alert(&self, state_text: &str) -> Option<Alert> {
         if let Some(urgent) = self.urgent_alert() {
-            let waits = self.queue.describe_waits();
+            let waits = self.queue.describe_waits(self.name);
             let text = format!("{}{}{waits}", urgent.text, self.and_waiting());
             return Some(Alert::new(urgent.concern, text));
         }
@@ -329,7 +314,8 @@ impl ExplainInput<'_> {
         if self.queue.dead > 0 {
             let dead_letters = counted(self.queue.dead, "dead letter");
             let text = format!(
-                "{dead_letters}, which `slimfaas queue dead-letters` lists: replay or delete."
+                "{dead_letters}, which `slimfaas queue dead-letters {}` lists: replay or delete.",
+                self.name
             );
             return Some(Alert::new(Concern::DeadLetters, text));
         }
@@ -389,9 +375,18 @@ impl ExplainInput<'_> {
 
     /// Returns a suffix such as ` because it was called`, or nothing without a decision.
     fn and_because(&self) -> String {
-        match self.reason() {
-            Some(reason) => format!(" because {}", because(reason, self.spec)),
-            None => String::new(),
+        let Some(reason) = self.reason() else {
+            return String::new();
+        };
+
+        // The end of a request causes no new decision, so the last one may name outdated traffic.
+        match self
+            .reasons
+            .as_ref()
+            .and_then(|reasons| reasons.cause.as_ref())
+        {
+            Some(cause) if reason.is_traffic() => format!(" because {cause}"),
+            _ => format!(" because {}", because(reason, self.spec)),
         }
     }
 
@@ -404,7 +399,13 @@ impl ExplainInput<'_> {
         let text = match &decision.reason {
             Reason::BlockedByDependency(blocker) => {
                 let waiting = self.and_waiting();
-                format!("Waits for {blocker}, which is not ready.{waiting}")
+                match self.failure {
+                    Some(failure) => {
+                        let cause = sentence(&failure.cause.message);
+                        format!("Waits for a dependency: {cause}{waiting}")
+                    }
+                    None => format!("Waits for {blocker}, which is not ready.{waiting}"),
+                }
             }
             Reason::StartsAfterStop => {
                 let waiting = self.and_waiting();
@@ -487,7 +488,7 @@ impl ExplainInput<'_> {
 
     fn calendar_text(&self) -> Option<String> {
         let (decision, _) = self.decision?;
-        describe_calendar(decision.calendar, self.now)
+        describe_calendar(decision.calendar, self.name, self.now)
     }
 
     fn is_kept_awake(&self) -> bool {
@@ -538,45 +539,25 @@ impl ExplainInput<'_> {
 
     fn asleep(&self) -> String {
         if let Some(Reason::StoppedByOwner | Reason::Paused) = self.reason() {
-            return format!("Stopped{}. No request wakes it.", self.and_because());
+            let because = self.and_because();
+            return format!("Stopped{because}. No request wakes it until you undo that.");
         }
 
         if self.reason() == Some(&Reason::ScheduledOff)
             && let Some(text) = self.calendar_text()
         {
-            return text + &self.and_waiting();
+            return text + &self.and_start() + &self.and_waiting();
         }
 
-        let begin = self.start_of_sleep();
-        match &self.spec.group {
-            Some(group) => format!("{begin} Wakes with its group {group}."),
-            None if self.ability() == SleepAbility::Scheduled => begin,
-            None => format!("{begin} {}", self.wake),
-        }
-    }
-
-    /// Describes when and why the function has stopped.
-    fn start_of_sleep(&self) -> String {
-        let Some(time) = self.unchanged_for else {
-            return "Asleep.".to_owned();
-        };
-
-        let asleep = asleep_for(time);
-        match (self.scale_cause, self.decision) {
-            (ScaleCause::OtherClient, _) => {
-                format!("Stopped by another client {} ago.", span(time))
+        let begin = describe_sleep(self.unchanged_for);
+        let is_on_demand = self.ability() == SleepAbility::OnDemand;
+        match (&self.spec.group, self.last_failure) {
+            (_, Some(cause)) if is_on_demand && self.wake == NextWake::AfterFailure => {
+                format!("{begin} {} The cause was: {cause}", self.wake)
             }
-            (ScaleCause::SleepRequest, _) => format!("{asleep}, at an operator's request."),
-            (ScaleCause::Rules, Some((decision, _))) if self.was_called => {
-                // The replicas change before the scaler records the cause.
-                if decision.reason == Reason::SleepRequested {
-                    return format!("{asleep}, at an operator's request.");
-                }
-
-                let timeout = exactly(decision.idle_timeout);
-                format!("{asleep}, after {timeout} without a request.")
-            }
-            (ScaleCause::Rules, _) => format!("{asleep}."),
+            (Some(group), _) => format!("{begin} Wakes with its group {group}."),
+            (None, _) if is_on_demand => format!("{begin} {}", self.wake),
+            (None, _) => begin,
         }
     }
 
@@ -587,6 +568,14 @@ impl ExplainInput<'_> {
             return None;
         }
         self.reasons.as_ref()?.sleeps_in
+    }
+
+    fn and_start(&self) -> String {
+        let Some((decision, _)) = self.decision else {
+            return String::new();
+        };
+        let start = describe_start(decision.calendar.mode, decision.ability, self.name);
+        format!(" {start}")
     }
 
     fn and_draining(&self) -> &'static str {
@@ -664,8 +653,9 @@ pub fn describe_ability(ability: SleepAbility) -> String {
     }
 }
 
-/// Describes a mode at `now`, in Unix milliseconds. Returns `None` for the usual one.
-pub fn describe_calendar(calendar: CalendarState, now: u64) -> Option<String> {
+/// Describes the mode of the function or group `name` at `now`, in Unix milliseconds. Returns
+/// `None` for the usual one.
+pub fn describe_calendar(calendar: CalendarState, name: &str, now: u64) -> Option<String> {
     let rest = match calendar.until {
         Some(until) => {
             let until = u64::try_from(until.timestamp_millis()).unwrap_or(0);
@@ -678,14 +668,25 @@ pub fn describe_calendar(calendar: CalendarState, now: u64) -> Option<String> {
     match calendar.mode {
         WakeMode::OnDemand => None,
         WakeMode::OnClick => Some(format!(
-            "Off by its schedule{rest}, so visitors do not wake it. To start it, press the button \
-             on its page, or run `slimfaas wake`."
+            "Off by its schedule{rest}, so visitors do not wake it."
         )),
         WakeMode::Off => Some(format!(
-            "Off by its schedule{rest}, so no request wakes it. To start it, run `slimfaas wake`."
+            "Off by its schedule{rest}, so no request wakes it."
         )),
         WakeMode::Awake => Some(format!("Awake by its schedule{rest}.")),
-        WakeMode::Held => Some(format!("Held awake{rest}; `slimfaas sleep` ends the hold.")),
+        WakeMode::Held => Some(format!(
+            "Held awake{rest}; `slimfaas sleep {name}` ends the hold."
+        )),
+    }
+}
+
+/// Says how to start the stopped function or group `name`, which is off by its schedule. Only one
+/// that wakes on demand is sure to have a page.
+pub fn describe_start(mode: WakeMode, ability: SleepAbility, name: &str) -> String {
+    if mode == WakeMode::OnClick && ability == SleepAbility::OnDemand {
+        format!("To start it, press the button on its page, or run `slimfaas wake {name}`.")
+    } else {
+        format!("To start it, run `slimfaas wake {name}`.")
     }
 }
 
@@ -748,12 +749,12 @@ pub fn at_most(time: Duration) -> String {
     format!("at most {} min", time.as_secs().div_ceil(60).max(1))
 }
 
-/// Describes a sleep that has lasted for `time`: `Just fell asleep`, `Asleep for 11 min`.
-pub fn asleep_for(time: Duration) -> String {
-    if time.as_secs() < FEW_SECS {
-        "Just fell asleep".to_owned()
-    } else {
-        format!("Asleep for {}", span(time))
+/// Describes a sleep whose length may be known: `Just fell asleep.`, `Asleep for 11 min.`
+pub fn describe_sleep(length: Option<Duration>) -> String {
+    match length {
+        None => "Asleep.".to_owned(),
+        Some(time) if time.as_secs() < FEW_SECS => "Just fell asleep.".to_owned(),
+        Some(time) => format!("Asleep for {}.", span(time)),
     }
 }
 

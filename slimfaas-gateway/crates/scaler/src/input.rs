@@ -499,9 +499,8 @@ impl TrackedFunction {
         {
             input.uses.append(ongoing_traffic);
             if call.target == self.function.id {
-                input
-                    .uses
-                    .add_ended(Reason::CalledForJobOrHold, Some(call.at.until(now)));
+                let reason = Reason::CalledForJobOrHold(call.caller.clone());
+                input.uses.add_ended(reason, Some(call.at.until(now)));
             }
         }
     }

@@ -183,7 +183,11 @@ fn describe(api: &Api, function: &Function) -> FunctionHistory {
         protection: function.live.protection.status(),
         denied: function.live.protection.denied(now_ms),
         steps: views::last_hour(&history.steps(id), now_ms),
-        cold_start: history.cold_start(id).map(views::cold_start_timings),
+        cold_start: function
+            .live
+            .start
+            .last_receipt()
+            .map(views::cold_start_timings),
         entries: history.entries(id),
         missing_gateways: Vec::new(),
     }

@@ -9,6 +9,7 @@ use slimfaas_config::QueueLimits;
 use slimfaas_coordination::SleepRequests;
 use slimfaas_dispatch::jobs::handle::Jobs;
 use slimfaas_dispatch::queue::store_rejection;
+use slimfaas_model::example::{UseExample, UseState};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::queue::request::BodyFile;
@@ -24,6 +25,7 @@ use slimfaas_registry::Registry;
 use slimfaas_registry::view::Function;
 use slimfaas_registry::wake::Wake;
 use slimfaas_scaler::WakeHandle;
+use slimfaas_scaler::explain::WAKE_UP;
 use slimfaas_scaler::scraper::reader::SampleReader;
 use slimfaas_store::bodies::{Bodies, Missing};
 use slimfaas_store::{Store, StoreAdmin};
@@ -93,7 +95,15 @@ impl Api {
     }
 
     pub(super) fn wake_now(&self, function: &Function) {
-        self.scaler.wake(function, Tick::of(clock::now()));
+        let now = Tick::of(clock::now());
+        self.scaler.wake(function, now);
+
+        // A wake counts as a call, which `slimfaas why` has to name. It ends with its guard.
+        let examples = &function.live.examples;
+        if examples.is_due(now) {
+            let example = UseExample::new(UseState::Open, clock::unix_millis(), WAKE_UP, "");
+            drop(examples.begin(example, now));
+        }
     }
 
     /// Opens a body file as the body of a response; `None` if no gateway has it.

@@ -125,7 +125,7 @@ pub fn status_channel(
     peers: Option<StatusPeers>,
     options: &DashboardOptions,
 ) -> (StatusStream, StatusWorker) {
-    let traffic = Arc::new(OwnTraffic::new(&sources.registry, &sources.history));
+    let traffic = Arc::new(OwnTraffic::new(&sources.registry));
     let (sender, joining) = mpsc::unbounded_channel();
     let stream = StatusStream {
         joining: sender,

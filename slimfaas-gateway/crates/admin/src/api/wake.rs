@@ -134,8 +134,13 @@ pub(super) async fn as_administrator(
     query: Option<&str>,
 ) -> Result<Response<Body>, Rejection> {
     let members = subject.members(api)?;
-    let hold_secs = parameter(query, HOLD_SECONDS).map(|text| text.parse());
+    if let ScaleSubject::Function(_) = subject
+        && let Err(refusal) = wakeable_member(&members[..1])
+    {
+        return Ok(refusal.into_response("Cannot wake"));
+    }
 
+    let hold_secs = parameter(query, HOLD_SECONDS).map(|text| text.parse());
     let result = match hold_secs.transpose() {
         Ok(hold_secs) => wake_members(api, &members, hold_secs.map(Duration::from_secs)).await,
         Err(_) => Err(ScaleRefusal::InvalidHold),

@@ -6,13 +6,12 @@ use slimfaas_model::function::{FunctionId, StoredPart};
 use slimfaas_model::scaling::group::DEFAULT_GRACE_PERIOD;
 use slimfaas_model::scaling::workload::RESTORE_NOTICE;
 use slimfaas_model::status::FunctionState;
-use slimfaas_platform::clock::{self, Tick};
+use slimfaas_platform::clock;
 use slimfaas_registry::decision::Reason;
 use slimfaas_registry::start::StartPhase;
 use slimfaas_registry::view::Function;
 use slimfaas_scaler::explain::{
-    self, ExplainInput, Explanation, QueueSummary, ReasonDetail, ReasonList, ScaleCause,
-    obstacle_behind,
+    self, ExplainInput, Explanation, QueueSummary, ReasonDetail, ReasonList, obstacle_behind,
 };
 use slimfaas_store::Store;
 
@@ -65,6 +64,15 @@ impl History {
         explanation
     }
 
+    /// Returns the name of a function or a group as an argument of `slimfaas`.
+    pub(super) fn command_name(&self, namespace: &str, name: &str) -> String {
+        if **self.registry.view().own_namespace() == *namespace {
+            name.to_owned()
+        } else {
+            format!("{name}.{namespace}")
+        }
+    }
+
     /// Explains a function's number of replicas from its live counters and its recorded history.
     fn explain_scaling(&self, function: &Function, detail: ReasonDetail) -> Explanation {
         let now = clock::now();
@@ -90,8 +98,10 @@ impl History {
             .as_ref()
             .map(|store| summarize_queue(store, &function.id));
 
+        let name = self.command_name(&function.id.namespace, &function.id.name);
         let mut input = ExplainInput {
             now: clock::unix_millis(),
+            name: &name,
             spec: &function.spec,
             problems: &problems,
             reasons: reasons.summarize(detail),
@@ -101,7 +111,6 @@ impl History {
             replicas_requested: function.replicas_requested,
             replicas_ready: function.replicas_up(),
             start_step: function.live.start.reached().and_then(next_step),
-            was_called: calls.last_call != Tick::NEVER,
             frozen: can_freeze.then(|| function.frozen_pods()),
             waiting: calls.waiting,
             stop_blocker: function.services.stop_blocker.as_ref(),
@@ -110,9 +119,9 @@ impl History {
             // The record supplies the remaining facts.
             decision: None,
             unchanged_for: None,
-            scale_cause: ScaleCause::Rules,
             refused: None,
             failure: None,
+            last_failure: None,
         };
 
         let records = self.records.lock();

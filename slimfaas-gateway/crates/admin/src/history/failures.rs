@@ -98,7 +98,8 @@ impl History {
             return Some(broken_start("DependencyStopped", &message));
         }
         if dependency.is_some_and(|dependency| dependency.live.decision().is_off()) {
-            let message = format!("{name} is off by its schedule; run `slimfaas wake {name}`");
+            let subject = self.command_name(&dependency_id.namespace, name);
+            let message = format!("{name} is off by its schedule; run `slimfaas wake {subject}`");
             return Some(broken_start("DependencyStopped", &message));
         }
 

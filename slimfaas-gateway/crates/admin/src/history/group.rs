@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use slimfaas_api::group::{GroupOverview, GroupSummary, MemberOverview};
 use slimfaas_model::plan::ScaleToZero;
-use slimfaas_model::scaling::group::{GroupId, GroupPhase, SleepAbility};
+use slimfaas_model::scaling::group::{GroupPhase, SleepAbility};
 use slimfaas_model::scaling::schedule::CalendarState;
 use slimfaas_model::scaling::workload::RESTORE_NOTICE;
 use slimfaas_model::spec::Pause;
@@ -14,8 +14,8 @@ use slimfaas_platform::clock;
 use slimfaas_registry::decision::Reason;
 use slimfaas_registry::view::Function;
 use slimfaas_scaler::explain::{
-    AWAITS_TURN, Concern, Explanation, ListedReason, NextWake, ReasonDetail, ReasonList,
-    asleep_for, at_most, describe_ability, describe_calendar,
+    AWAITS_TURN, Concern, Explanation, NextWake, ReasonDetail, ReasonList, ReasonSummary, at_most,
+    describe_ability, describe_calendar, describe_sleep, describe_start,
 };
 use slimfaas_scaler::gitops;
 use slimfaas_scaler::preview::{OUTBOUND_WORK_ADVICE, may_have_outbound_work};
@@ -30,30 +30,29 @@ const NAMES_MAX: usize = 4;
 /// Maximum number of reasons that a group lists.
 const REASONS_MAX: usize = 16;
 
-/// Resolution of the hours slept: a tenth of an hour.
-const TENTH_HOUR_SECS: u64 = 360;
-
 /// The facts that only a group's explanation shows.
 #[derive(Default)]
 struct GroupOutlook {
+    /// The group's name as an argument of `slimfaas`.
+    command_name: String,
     /// Time since the last member stopped.
     asleep_for: Option<Duration>,
-    /// The sentences about the reasons that keep the whole group up.
-    reasons: Option<String>,
-    /// The strongest of these reasons, as a clause.
-    cause: Option<String>,
+    /// The reasons that keep the whole group up.
+    reasons: Option<ReasonSummary>,
     /// Time until the last pod with a long grace period is killed.
     drain_left: Option<Duration>,
     /// The members and other objects whose pods run.
     still_up: Vec<String>,
+    /// The members that their owner has scaled to zero.
+    stopped_by_owner: Vec<String>,
+    /// A sentence about a member that stays up for a limited time after the others have stopped.
+    member_delay: Option<String>,
     /// The members that take long to start, without failing.
     slow_members: Vec<String>,
     /// A sentence about a stop or a restore that has failed.
     failed_write: Option<Arc<str>>,
     awaits_turn: bool,
     is_sleep_requested: bool,
-    /// Only the inactivity timeout keeps the group up.
-    is_timeout_running: bool,
     is_being_restored: bool,
     calendar: CalendarState,
     ability: SleepAbility,
@@ -82,7 +81,12 @@ impl History {
             .collect();
         let overviews = member_overviews(members, &explanations);
         let reasons = ReasonList::of_group(members, reading_time());
-        let outlook = outlook(members, &explanations, &reasons, detail);
+        let command_name = if id.name == id.namespace {
+            format!("group/{}", id.name)
+        } else {
+            format!("group/{}", self.command_name(&id.namespace, &id.name))
+        };
+        let outlook = outlook(members, command_name, &explanations, &reasons, detail);
 
         let mut group = GroupOverview {
             name: id.name.to_string(),
@@ -102,7 +106,6 @@ impl History {
                 .iter()
                 .map(|member| member.live.direct.relayed.get())
                 .sum(),
-            hours_slept: self.hours_slept(&id, members),
             saved_requests: members
                 .iter()
                 .map(|member| member.assumed().saved_requests())
@@ -121,8 +124,13 @@ impl History {
         Some(group)
     }
 
-    /// Describes a group or a single function for the status of its namespace, as JSON.
+    /// Describes a group or a single function for the status of its namespace, as JSON. Returns
+    /// `None` until the scaler has decided.
     pub(crate) fn summarize(&self, members: &[Arc<Function>]) -> Option<String> {
+        if !members.iter().all(|member| self.is_decided(&member.id)) {
+            return None;
+        }
+
         let first = members.first()?;
         let uses = members
             .iter()
@@ -147,18 +155,6 @@ impl History {
             advice: group.advice,
         };
         serde_json::to_string_pretty(&summary).ok()
-    }
-
-    /// Returns the time that a group has slept in the last day.
-    fn hours_slept(&self, id: &GroupId, members: &[Arc<Function>]) -> f64 {
-        // The present sleep may have begun while no gateway observed it.
-        let now_ms = clock::unix_millis();
-        let present = members
-            .iter()
-            .filter_map(|member| member.asleep_for(now_ms))
-            .min();
-        let slept = self.asleep_in_last_day(id).max(present).unwrap_or_default();
-        (slept.min(Duration::from_hours(24)).as_secs() / TENTH_HOUR_SECS) as f64 / 10.0
     }
 }
 
@@ -248,6 +244,7 @@ fn list_reasons(reasons: &ReasonList<'_>, detail: ReasonDetail) -> Vec<String> {
 
 fn outlook(
     members: &[Arc<Function>],
+    command_name: String,
     explanations: &[Explanation],
     reasons: &ReasonList<'_>,
     detail: ReasonDetail,
@@ -262,14 +259,10 @@ fn outlook(
 
     let decision = members.first().map(|member| member.live.planned());
     let decision = decision.unwrap_or_default();
-    let summary = reasons.summarize(detail);
     let mut outlook = GroupOutlook {
+        command_name,
         asleep_for: last_stop.map(|at| Duration::from_millis(now_ms.saturating_sub(at))),
-        is_timeout_running: summary
-            .as_ref()
-            .is_some_and(|summary| summary.sleeps_in.is_some()),
-        reasons: summary.map(|summary| summary.text),
-        cause: reasons.deciding().next().map(ListedReason::clause),
+        reasons: reasons.summarize(detail),
         drain_left: members
             .iter()
             .filter_map(|member| long_drain_left(member))
@@ -277,6 +270,12 @@ fn outlook(
         calendar: decision.calendar,
         ability: decision.ability,
         still_up: still_up(members, explanations),
+        stopped_by_owner: members
+            .iter()
+            .filter(|member| member.workload.is_stopped_by_owner)
+            .map(|member| member.id.name.to_string())
+            .collect(),
+        member_delay: reasons.describe_member_delay(detail),
         slow_members: slow_members(members, explanations),
         failed_write: members
             .iter()
@@ -299,7 +298,6 @@ fn outlook(
 
     if detail == ReasonDetail::Lasting {
         outlook.asleep_for = None;
-        outlook.cause = None;
         outlook.drain_left = None;
         outlook.calendar.until = None;
     }
@@ -351,18 +349,37 @@ fn describe_state(group: &GroupOverview, outlook: &GroupOutlook) -> String {
         return "Paused: it does not sleep while SlimFaas/Paused is Up.".to_owned();
     }
 
+    if outlook.stopped_by_owner.len() == group.members.len() {
+        return "Its owner has scaled it to zero. No request wakes it until you undo that."
+            .to_owned();
+    }
+
     if outlook.is_being_restored {
         return format!("{RESTORE_NOTICE}.");
     }
 
-    let calendar = describe_calendar(outlook.calendar, clock::unix_millis());
+    let calendar = describe_calendar(
+        outlook.calendar,
+        &outlook.command_name,
+        clock::unix_millis(),
+    );
     let is_kept_awake = group.phase == GroupPhase::Awake && outlook.calendar.mode.keeps_awake();
     let mut text = match calendar {
         Some(calendar) if is_kept_awake => calendar,
         Some(calendar) => format!("{} {calendar}", describe_phase(group, outlook)),
         None => describe_phase(group, outlook),
     };
+    let mode = outlook.calendar.mode;
+    if mode.is_off() && !group.phase.is_up() {
+        text += &format!(
+            " {}",
+            describe_start(mode, outlook.ability, &outlook.command_name)
+        );
+    }
     text += &describe_ability(outlook.ability);
+    if let Some(names) = join_names(&outlook.stopped_by_owner) {
+        text += &format!(" Scaled to zero by their owner, so no request starts them: {names}.");
+    }
     if let Some(names) = join_names(&outlook.slow_members) {
         text += &format!(" Slow to start: {names}.");
     }
@@ -375,7 +392,7 @@ fn describe_state(group: &GroupOverview, outlook: &GroupOutlook) -> String {
 fn describe_dry_run(group: &GroupOverview, outlook: &GroupOutlook) -> String {
     let fate = match (group.phase, &outlook.reasons) {
         (GroupPhase::Asleep, _) => "Dry run: it would be asleep now.",
-        (_, Some(reasons)) => &format!("Dry run. {reasons}"),
+        (_, Some(reasons)) => &format!("Dry run. {}", reasons.text),
         (GroupPhase::Starting | GroupPhase::Awake, None) => "Dry run: it would be awake.",
         (GroupPhase::Stopping, None) => "Dry run: it would be stopping now.",
         (GroupPhase::Idle, None) => "Dry run: it would not sleep, since all its members stay up.",
@@ -384,18 +401,27 @@ fn describe_dry_run(group: &GroupOverview, outlook: &GroupOutlook) -> String {
 }
 
 fn describe_phase(group: &GroupOverview, outlook: &GroupOutlook) -> String {
-    match group.phase {
+    let text = match group.phase {
         GroupPhase::Starting | GroupPhase::Asleep if outlook.awaits_turn => AWAITS_TURN.to_owned(),
         GroupPhase::Starting => describe_starting(group, outlook),
         GroupPhase::Awake => describe_awake(outlook),
         GroupPhase::Stopping => describe_stopping(group, outlook),
+        GroupPhase::Idle if outlook.member_delay.is_some() => "Not in use.".to_owned(),
         GroupPhase::Idle => "Not in use, but all its members have to stay up.".to_owned(),
         GroupPhase::Asleep => describe_asleep(outlook),
+    };
+    match &outlook.member_delay {
+        Some(delay) => format!("{text} {delay}"),
+        None => text,
     }
 }
 
 fn describe_starting(group: &GroupOverview, outlook: &GroupOutlook) -> String {
-    let cause = match &outlook.cause {
+    let cause = match outlook
+        .reasons
+        .as_ref()
+        .and_then(|reasons| reasons.cause.as_ref())
+    {
         Some(cause) => format!("Starting because {cause}."),
         None => "Starting.".to_owned(),
     };
@@ -408,22 +434,23 @@ fn describe_starting(group: &GroupOverview, outlook: &GroupOutlook) -> String {
 fn describe_awake(outlook: &GroupOutlook) -> String {
     const REQUESTED: &str = "An operator has asked it to sleep as soon as it is unused.";
 
-    let reasons = outlook.reasons.as_deref().unwrap_or("Awake.");
-    if !outlook.is_sleep_requested {
-        return reasons.to_owned();
-    }
-
-    // The request ends the inactivity timeout, so the time that is left of it would be wrong.
-    if outlook.is_timeout_running {
-        REQUESTED.to_owned()
-    } else {
-        format!("{REQUESTED} {reasons}")
+    match (&outlook.reasons, outlook.is_sleep_requested) {
+        (None, false) => "Awake.".to_owned(),
+        (Some(reasons), false) => reasons.text.clone(),
+        (Some(reasons), true) if reasons.sleeps_in.is_none() => {
+            format!("{REQUESTED} {}", reasons.text)
+        }
+        // The request ends the inactivity timeout, so the time that is left of it would be wrong.
+        (_, true) => REQUESTED.to_owned(),
     }
 }
 
 fn describe_stopping(group: &GroupOverview, outlook: &GroupOutlook) -> String {
     let Some(names) = join_names(&group.awaited) else {
-        let delay = outlook.reasons.as_deref().unwrap_or("Its members stop.");
+        let delay = outlook
+            .reasons
+            .as_ref()
+            .map_or("Its members stop.", |reasons| &reasons.text);
         return format!("Not in use. {delay}");
     };
     match outlook.drain_left.map(at_most) {
@@ -433,12 +460,10 @@ fn describe_stopping(group: &GroupOverview, outlook: &GroupOutlook) -> String {
 }
 
 fn describe_asleep(outlook: &GroupOutlook) -> String {
-    let begin = if !outlook.still_up.is_empty() {
-        "Not in use, and partly stopped.".to_owned()
-    } else if let Some(time) = outlook.asleep_for {
-        format!("{}.", asleep_for(time))
+    let begin = if outlook.still_up.is_empty() {
+        describe_sleep(outlook.asleep_for)
     } else {
-        "Asleep.".to_owned()
+        "Not in use, and partly stopped.".to_owned()
     };
     let still_up = match join_names(&outlook.still_up) {
         Some(names) => format!(" Still up: {names}."),
@@ -446,6 +471,13 @@ fn describe_asleep(outlook: &GroupOutlook) -> String {
     };
     if outlook.calendar.mode.is_off() || outlook.ability == SleepAbility::Scheduled {
         return format!("{begin}{still_up}");
+    }
+    if outlook.wake == NextWake::AfterFailure {
+        let command = format!("slimfaas why {} --verbose", outlook.command_name);
+        return format!(
+            "{begin} {} `{command}` has the cause.{still_up}",
+            outlook.wake
+        );
     }
     format!("{begin} {}{still_up}", outlook.wake)
 }
@@ -485,6 +517,7 @@ mod tests {
     use slimfaas_model::example::{UseExample, UseState};
     use slimfaas_model::function::{FunctionId, WorkloadKind};
     use slimfaas_model::resources::{FunctionResources, Resources};
+    use slimfaas_model::scaling::schedule::WakeMode;
     use slimfaas_model::scaling::workload::{RecordedSleep, WorkloadState};
     use slimfaas_model::spec::FunctionSpec;
     use slimfaas_platform::clock::Tick;
@@ -492,6 +525,7 @@ mod tests {
         Decision, GroupDecision, ReasonEffect, ReasonScope, ReasonTerm, UpReason,
     };
     use slimfaas_registry::{FunctionReport, Registry};
+    use slimfaas_scaler::ScaleObserver;
 
     use super::*;
 
@@ -629,9 +663,12 @@ mod tests {
     #[test]
     fn a_request_for_sleep_hides_the_rest_of_the_timeout() {
         let outlook = GroupOutlook {
-            reasons: Some("Sleeps in 4 min unless called.".to_owned()),
+            reasons: Some(ReasonSummary {
+                text: "Sleeps in 4 min unless called.".to_owned(),
+                sleeps_in: Some(Duration::from_mins(4)),
+                ..ReasonSummary::default()
+            }),
             is_sleep_requested: true,
-            is_timeout_running: true,
             ..GroupOutlook::default()
         };
 
@@ -683,11 +720,71 @@ mod tests {
 
         assert_eq!(
             group.reason,
-            "Not in use, and partly stopped. Wakes on the next request. Still up: db."
+            "Not in use, and partly stopped. Wakes on the next request. Still up: db. Scaled to zero \
+             by their owner, so no request starts them: unused."
         );
-        assert_eq!(group.hours_slept.to_string(), "2.5");
+        assert!(group.members[2].reason.starts_with("Asleep for 2 h."));
         assert_eq!(group.saved_requests.cpu_millis, 300);
         assert_eq!(group.members[0].state, FunctionState::Awake);
+    }
+
+    #[test]
+    fn promises_no_wake_after_the_owner_has_stopped_all_members() {
+        let mut web = stopped("web");
+        web.workload.is_stopped_by_owner = true;
+
+        let group = explain(GroupPhase::Asleep, &[], vec![web]);
+
+        assert!(group.reason.contains("No request wakes it"), "{group:?}");
+    }
+
+    #[test]
+    fn offers_the_button_only_for_a_stopped_group_that_has_a_page() {
+        for (phase, ability, has_button) in [
+            (GroupPhase::Asleep, SleepAbility::OnDemand, true),
+            (GroupPhase::Asleep, SleepAbility::Scheduled, false),
+            (GroupPhase::Awake, SleepAbility::OnDemand, false),
+        ] {
+            let group = explain(phase, &[], vec![member("web")]);
+            let mut outlook = GroupOutlook {
+                ability,
+                ..GroupOutlook::default()
+            };
+            outlook.calendar.mode = WakeMode::OnClick;
+
+            let text = describe(&group, &outlook);
+            assert_eq!(text.contains("button"), has_button, "{text}");
+        }
+    }
+
+    #[test]
+    fn an_idle_group_names_the_limit_of_a_failed_rollout() {
+        let registry = Registry::new("slimfaas");
+        registry.put(member("web"));
+        let members = registry.view().find_group("shop").unwrap();
+        members[0].live.publish_decision(Decision {
+            group: Some(Arc::new(GroupDecision {
+                phase: GroupPhase::Idle,
+                kept_up_by: None,
+                awaited: Default::default(),
+            })),
+            reasons: vec![UpReason {
+                reason: Reason::FailedRollout,
+                effect: ReasonEffect::Keep,
+                scope: ReasonScope::Workload,
+                age: None,
+                term: ReasonTerm::AtMost(Duration::from_mins(59)),
+            }],
+            at: Tick::of(clock::now()),
+            ..Decision::default()
+        });
+
+        let history = History::new(&registry, None, usize::MAX);
+
+        assert_eq!(
+            history.explain_group(&members).unwrap().reason,
+            "Not in use. A member stays up for at most 59 min, because web has a failed rollout."
+        );
     }
 
     #[test]
@@ -712,6 +809,8 @@ mod tests {
         });
         let members = registry.view().with_group(&id("web"));
         let history = History::new(&registry, None, usize::MAX);
+        assert_eq!(history.summarize(&members), None, "nothing is decided");
+        history.explained(&[(Arc::clone(&members[0]), Decision::default())], true);
 
         for (request, is_renewal, shown) in [
             ("GET /a", false, "GET /a"),

@@ -12,10 +12,9 @@ use slimfaas_model::spec::FunctionSpec;
 use slimfaas_orchestrator::ScaleError;
 use slimfaas_platform::clock::Instant;
 use slimfaas_registry::pod::PodState;
-use slimfaas_registry::start::StartReceipt;
 use slimfaas_registry::view::Function;
 use slimfaas_scaler::decide::{Decision, Reason};
-use slimfaas_scaler::explain::{self, Concern, ExplainInput, Failure, ScaleCause};
+use slimfaas_scaler::explain::{self, Concern, ExplainInput, Failure};
 use slimfaas_store::state::queue::function::FunctionQueue;
 
 use crate::merge::{ENTRIES_MAX, is_repetition};
@@ -32,9 +31,6 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(600);
 /// Time after the start of one function in which it may still explain the crash of another, in
 /// milliseconds. A container takes time to exit, and the kubelet to report that.
 const CRASH_DELAY_MS: u64 = 30_000;
-
-/// Tolerated skew between the timers of two gateways.
-const TIMER_SKEW: Duration = Duration::from_secs(2);
 
 /// Replica counts of a function, valid until the next step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -107,7 +103,6 @@ pub(super) struct FunctionRecord {
     /// Replica changes, oldest first like the entries.
     steps: VecDeque<ReplicaStep>,
     entries: VecDeque<HistoryEntry>,
-    cold_start: Option<StartReceipt>,
     /// Time of the last waking request that has an entry.
     #[serde(skip)]
     woken_at: u64,
@@ -118,6 +113,9 @@ pub(super) struct FunctionRecord {
     /// Number of 5xx responses already recorded.
     #[serde(skip)]
     errors: u64,
+    /// The last start failure in a sentence, until a replica is ready.
+    #[serde(skip)]
+    last_failure: Option<String>,
     /// The problem that was last reported, while it lasts.
     #[serde(skip)]
     reported: Option<Concern>,
@@ -148,9 +146,6 @@ pub(super) struct ScalerObservation {
     spec: Arc<FunctionSpec>,
     pub(super) decision: Decision,
     decided_at: Instant,
-    /// Whether a request for sleep is open, or is the reason of the decision.
-    is_sleep_requested: bool,
-    scale_cause: ScaleCause,
     pub(super) refusal: Option<ScaleRefusal>,
     /// Whether a requested replica is missing, or a pod is not ready.
     lacks_replicas: bool,
@@ -220,8 +215,8 @@ impl FunctionRecord {
         self.entries.iter().rev().cloned().collect()
     }
 
-    pub(super) fn cold_start(&self) -> Option<StartReceipt> {
-        self.cold_start
+    pub(super) fn last_failure(&self) -> Option<&str> {
+        self.last_failure.as_deref()
     }
 
     /// Returns when the function entered its state (asleep, starting or up); `None` if before the
@@ -241,12 +236,13 @@ impl FunctionRecord {
             input.unchanged_for = Some(Duration::from_millis(input.now.saturating_sub(since)));
         }
 
+        input.last_failure = self.last_failure();
+
         let Some(last) = &self.observation else {
             return;
         };
         let age = now.saturating_duration_since(last.decided_at);
         input.decision = Some((&last.decision, age));
-        input.scale_cause = last.scale_cause;
         input.refused = last.refusal.as_ref().map(|refusal| &*refusal.message);
         input.failure = last.failure.as_ref().map(|failure| failure.at(input.now));
     }
@@ -261,40 +257,33 @@ impl FunctionRecord {
             current.inherit(&before);
             self.record_template_change(&before, function, now);
             if current.requested != before.requested {
-                self.record_scaling(&before, &mut current, pass);
+                self.record_scaling(&before, &current, pass);
             }
             if let Some(text) = readiness_change(before.ready, function) {
                 self.add(now, HistoryKind::Replica, text, None);
             }
         }
 
+        if current.ready > 0 {
+            self.last_failure = None;
+        }
         self.push_step(current.step(now));
         self.observation = Some(current);
         self.record_freeze_blocker(function, now);
         self.record_skipped_runs(&function.workload.skipped_cron_jobs, now);
-        self.import_cold_start(function);
     }
 
-    /// Records a change of the requested replicas, and who caused it.
+    /// Records a change of the requested replicas, and its cause.
     fn record_scaling(
         &mut self,
         before: &ScalerObservation,
-        current: &mut ScalerObservation,
+        current: &ScalerObservation,
         pass: ScalerPass,
     ) {
-        let reason = before.reason_for(current, pass.at);
-        current.scale_cause = match reason {
-            Some(Reason::SleepRequested) => ScaleCause::SleepRequest,
-            // For a follower, an unexplained change may still be the leader's.
-            None if pass.is_leader => ScaleCause::OtherClient,
-            _ => ScaleCause::Rules,
-        };
-
-        let details = match reason {
-            Some(reason) => Some(explain::because(&reason, &current.spec)),
-            None if current.scale_cause == ScaleCause::OtherClient => {
-                Some("by another client".to_owned())
-            }
+        let details = match before.reason_for(current) {
+            Some(reason) => Some(explain::because(reason, &current.spec)),
+            None if pass.is_leader => Some("by another client".to_owned()),
+            // For a follower, an unexplained change may be the leader's.
             None => None,
         };
         let text = format!("Scaled from {} to {}", before.requested, current.requested);
@@ -414,7 +403,6 @@ impl FunctionRecord {
         for entry in previous.entries.into_iter().rev() {
             self.entries.push_front(entry);
         }
-        self.cold_start = self.cold_start.or(previous.cold_start);
         self.enforce_limits();
     }
 
@@ -471,23 +459,6 @@ impl FunctionRecord {
                 details,
             );
         }
-    }
-
-    /// Imports the last cold start that a request has recorded.
-    pub(super) fn import_cold_start(&mut self, function: &Function) {
-        let Some(receipt) = function.live.start.last_receipt() else {
-            return;
-        };
-        if self.cold_start == Some(receipt) {
-            return;
-        }
-
-        let text = format!("Cold start of {}", format_duration(receipt.waited.total()));
-        let longest = receipt.waited.parts().max_by_key(|(_, time)| *time);
-        let details =
-            longest.map(|(phase, time)| format!("{} until {phase}", format_duration(time)));
-        self.add(receipt.at, HistoryKind::Start, &text, details);
-        self.cold_start = Some(receipt);
     }
 
     /// Adds an event that has occurred once.
@@ -586,6 +557,11 @@ impl FunctionRecord {
         // between them begins a new failure.
         let ongoing = previous.filter(|previous| timed_as(&previous.cause) == timed_as(&cause));
         let failure = ObservedFailure::new(cause, ongoing.as_ref(), now_ms);
+        let text = truncated(&failure.at(now_ms).describe());
+        // Each restart of a crashing pod begins as a slow start, which must not hide the crash.
+        if self.last_failure.is_none() || failure.cause.severity > FailureSeverity::Slow {
+            self.last_failure = Some(text.clone());
+        }
 
         // Messages change with every attempt, so only reasons are compared.
         if ongoing.is_some_and(|previous| previous.cause.reason == failure.cause.reason) {
@@ -602,8 +578,12 @@ impl FunctionRecord {
 
         // A slow start gets no entry, because most starts are slow for a moment.
         if failure.cause.severity != FailureSeverity::Slow {
-            let text = explain::capitalized(&failure.at(now_ms).describe());
-            self.add(now_ms, HistoryKind::Replica, &text, None);
+            self.add(
+                now_ms,
+                HistoryKind::Replica,
+                &explain::capitalized(&text),
+                None,
+            );
         }
         failure
     }
@@ -694,9 +674,6 @@ impl ScalerObservation {
             spec: Arc::clone(&function.spec),
             decision: decision.clone(),
             decided_at,
-            is_sleep_requested: function.live.sleep_requested_at().is_some()
-                || decision.reason == Reason::SleepRequested,
-            scale_cause: ScaleCause::Rules,
             refusal: None,
             is_serving: function.is_serving,
             rollout: function.workload.rollout,
@@ -710,7 +687,6 @@ impl ScalerObservation {
 
     /// Takes over the findings of the previous observation that still apply.
     fn inherit(&mut self, before: &Self) {
-        self.scale_cause = before.scale_cause;
         self.starting_at = before.starting_at;
         self.others_starting_at = before.others_starting_at;
 
@@ -778,32 +754,17 @@ impl ScalerObservation {
     }
 
     /// Returns the reason for the replicas of `current`, or `None` if no decision explains them.
-    fn reason_for(&self, current: &Self, now: Instant) -> Option<Reason> {
-        let to = current.requested;
-        let next = &current.decision;
-        if self.decision.replicas == to {
-            return Some(self.decision.reason.clone());
+    fn reason_for<'a>(&'a self, current: &'a Self) -> Option<&'a Reason> {
+        if self.decision.replicas == current.requested {
+            return Some(&self.decision.reason);
         }
 
         // Another gateway may have woken the function a moment before this one decided to.
+        let next = &current.decision;
         let is_in_demand = next.needed_for.is_some() && next.reason != Reason::RecentStart;
-        if self.requested == 0 && next.replicas == to && is_in_demand {
-            return Some(next.reason.clone());
+        if self.requested == 0 && next.replicas == current.requested && is_in_demand {
+            return Some(&next.reason);
         }
-
-        // Likewise, the leader may have granted a request for sleep a moment earlier.
-        let idle_replicas = self.decision.keep_up.replicas;
-        if current.is_sleep_requested && to == idle_replicas {
-            return Some(Reason::SleepRequested);
-        }
-
-        // The leader's idle timer may also have expired a moment earlier.
-        let age = now.saturating_duration_since(self.decided_at);
-        let has_expired = self.decision.needed_for? <= age + TIMER_SKEW;
-        if has_expired && to == idle_replicas {
-            return Some(Reason::Idle);
-        }
-
         None
     }
 }
@@ -862,13 +823,6 @@ fn common_annotations(spec: &FunctionSpec) -> [(&'static str, String); 4] {
 
 fn entry_bytes(entry: &HistoryEntry) -> usize {
     size_of::<HistoryEntry>() + entry.text.len() + entry.details.as_ref().map_or(0, String::len)
-}
-
-fn format_duration(time: Duration) -> String {
-    match time.as_secs_f64() {
-        secs if secs < 1.0 => format!("{:.0} ms", secs * 1000.0),
-        secs => format!("{secs:.1} s"),
-    }
 }
 
 fn truncated(text: &str) -> String {

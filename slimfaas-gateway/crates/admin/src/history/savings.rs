@@ -224,8 +224,12 @@ impl History {
             // A namespace of the same name may have been another tenant's.
             ReportScope::Tenant(_) => RemovedGroups::default(),
         };
+        let single = functions
+            .iter()
+            .filter(|function| function.spec.group.is_none());
         SavingsReport {
             until: now * 1000,
+            single_functions: single.count(),
             groups,
             removed,
         }
@@ -235,6 +239,10 @@ impl History {
     pub(crate) fn remedy_for(&self, members: &[Arc<Function>]) -> Option<String> {
         let member = members.first()?;
         let id = member.group()?;
+        // The causes are those of the past, for which that period may be the remedy.
+        if member.live.planned().calendar.mode.is_off() {
+            return None;
+        }
         let now = unix_secs();
 
         let savings = self.savings.lock();
@@ -251,8 +259,8 @@ impl History {
         ))
     }
 
-    /// Returns the advice for a function outside of any group, if a health check seems to have kept
-    /// it awake since the Unix time `awake_since_ms`. Such a function has no report.
+    /// Returns the advice for a function outside of any group, if requests have kept it awake
+    /// since the Unix time `awake_since_ms`. Such a function has no report.
     pub(crate) fn remedy_for_function(function: &Function, awake_since_ms: u64) -> Option<String> {
         let now = reading_time();
         let awake_for = Duration::from_millis(now.unix_millis.saturating_sub(awake_since_ms));
@@ -262,20 +270,13 @@ impl History {
         }
 
         let example = present_example(function, now)?;
-        let remedy = causes::health_check_remedy(&example)?;
+        let remedy = causes::monitor_remedy(&example);
         Some(format!(
-            "It has not slept for {}. {remedy}",
-            span(awake_for)
-        ))
-    }
-
-    pub(super) fn asleep_in_last_day(&self, id: &GroupId) -> Option<Duration> {
-        let savings = self.savings.lock();
-        let record = savings
-            .ledger
-            .get(&id.namespace, savings.present.get(id)?.key)?;
-        Some(Duration::from_mins(
-            record.minutes_asleep_in_last_day(unix_secs()),
+            "It has not slept for {}, since requests keep arriving. {}",
+            span(awake_for),
+            remedy
+                .as_deref()
+                .unwrap_or("If a monitor sends them, see SlimFaas/NoWake.")
         ))
     }
 

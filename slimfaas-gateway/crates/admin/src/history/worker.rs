@@ -16,9 +16,8 @@ use slimfaas_registry::agents::AgentPresence;
 use slimfaas_registry::view::Function;
 use slimfaas_scaler::explain::{Concern, ReasonDetail};
 use slimfaas_store::Store;
-use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::{FunctionSteps, History, file};
 use crate::peers::{StatusPeers, StatusQuery};
@@ -26,23 +25,20 @@ use crate::peers::{StatusPeers, StatusQuery};
 /// Name of the history file in the store's directory.
 const FILE: &str = "history";
 
-/// Minimum interval between scans of the queues, which may change thousands of times a second.
-const QUEUE_SCAN_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Interval between checks for functions that need attention.
+/// Interval between checks for functions that need attention, and between scans of the queues.
 const TICK: Duration = Duration::from_secs(1);
 
 /// Ticks between updates of the uses that statuses show.
-const PUBLISH_TICKS: u32 = 15;
+const PUBLISH_TICKS: u64 = 15;
 
 /// Ticks between sweeps: one minute.
-const SWEEP_TICKS: u32 = 60;
+const SWEEP_TICKS: u64 = 60;
 
 /// Ticks between saves, and between renewals of those uses: five minutes.
-const SAVE_TICKS: u32 = 300;
+const SAVE_TICKS: u64 = 300;
 
 /// The ticks at which a new gateway asks its peers for their steps, until one has answered.
-const ADOPTION_TICKS: [u32; 5] = [1, 3, 10, 30, 60];
+const ADOPTION_TICKS: [u64; 5] = [1, 3, 10, 30, 60];
 
 /// Maximum wait for the file to be read or written, as the disk may hang.
 const FILE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -72,24 +68,23 @@ impl History {
         };
         saver.restore(&self).await;
 
-        let mut scanner = QueueScanner::new(self.store.clone());
+        let mut scanner = self.store.clone().map(QueueScanner::new);
         // Becomes `None` once a peer has answered.
         let mut unasked_peers = peers;
-        let mut tick_count = 0_u32;
-        let mut next_tick = clock::now() + TICK;
-        loop {
+        for tick_count in 1.. {
+            if let Some(scanner) = &mut scanner {
+                scanner.scan(&self);
+            }
+
             tokio::select! {
                 biased;
                 () = end.signaled() => break,
-                () = clock::until(Some(next_tick)) => {
-                    next_tick = clock::now() + TICK;
-                    tick_count = tick_count.wrapping_add(1);
-                    self.tick(tick_count, &*orchestrator, &mut saver).await;
-                    if ADOPTION_TICKS.contains(&tick_count) {
-                        self.adopt_steps_of_peer(&mut unasked_peers).await;
-                    }
-                }
-                Some(()) = scanner.due() => scanner.scan(&self),
+                () = sleep(TICK) => {}
+            }
+
+            self.tick(tick_count, &*orchestrator, &mut saver).await;
+            if ADOPTION_TICKS.contains(&tick_count) {
+                self.adopt_steps_of_peer(&mut unasked_peers).await;
             }
         }
 
@@ -119,7 +114,7 @@ impl History {
 
     async fn tick(
         &self,
-        tick_count: u32,
+        tick_count: u64,
         orchestrator: &dyn Orchestrator,
         saver: &mut HistorySaver,
     ) {
@@ -226,47 +221,33 @@ impl History {
     }
 }
 
-/// Scans the queues after the store has changed, at most once in [`QUEUE_SCAN_INTERVAL`].
+/// Scans the queues if the store has changed.
 struct QueueScanner {
-    store: Option<Store>,
-    applied: Option<watch::Receiver<Option<u64>>>,
-    is_outdated: bool,
-    last_scan: clock::Instant,
-    /// The store's Raft node id at the last scan, if its files were open.
+    store: Store,
+    /// The last applied log index at the last scan, if the store's files were open.
+    applied: Option<u64>,
+    /// The store's Raft node id at that time.
     node: Option<u64>,
 }
 
 impl QueueScanner {
-    fn new(store: Option<Store>) -> Self {
+    fn new(store: Store) -> Self {
         Self {
-            applied: store.as_ref().map(Store::applied),
             store,
-            is_outdated: true,
-            last_scan: clock::now(),
+            applied: None,
             node: None,
         }
     }
 
-    /// Waits until a scan is due. Returns `None` if there is no store, or it has stopped. Cancel safe.
-    async fn due(&mut self) -> Option<()> {
-        if !self.is_outdated {
-            self.applied.as_mut()?.changed().await.ok()?;
-            self.is_outdated = true;
-        }
-        clock::until(Some(self.last_scan + QUEUE_SCAN_INTERVAL)).await;
-        Some(())
-    }
-
     fn scan(&mut self, history: &History) {
-        self.last_scan = clock::now();
-        self.is_outdated = false;
-        let Some(store) = &self.store else {
+        let applied = *self.store.applied().borrow();
+        if applied == self.applied {
             return;
-        };
+        }
+        self.applied = applied;
 
         // The counts of a closed or replaced store must not appear as events.
-        let is_open = store.applied().borrow().is_some();
-        let node = is_open.then(|| store.me().node);
+        let node = applied.map(|_| self.store.me().node);
         if node != self.node {
             self.node = node;
             for record in history.records.lock().functions.values_mut() {
@@ -274,7 +255,7 @@ impl QueueScanner {
             }
         }
 
-        history.observe_queues(store);
+        history.observe_queues(&self.store);
     }
 }
 

@@ -70,7 +70,7 @@ pub(super) async fn list_functions(
 /// Lists the groups with those that sleep last, and adds the totals.
 fn group_table(mut groups: Vec<GroupOverview>) -> String {
     groups.sort_by_key(is_asleep);
-    let titles = ["GROUP", "STATE", "READY", "SLEPT/24H", "FREED", "REASON"];
+    let titles = ["GROUP", "STATE", "READY", "FREES NOW", "REASON"];
     let mut text = table(titles, groups.iter().map(group_row)) + "\n";
 
     for (mode, sleep, free) in [
@@ -81,14 +81,17 @@ fn group_table(mut groups: Vec<GroupOverview>) -> String {
             .iter()
             .filter(|group| group.run_mode == mode)
             .collect();
-        if !in_mode.is_empty() {
-            text += &format!(
-                "{} of {} {sleep}, which {free} {}.\n",
-                in_mode.iter().filter(|group| is_asleep(group)).count(),
-                in_mode.len(),
-                format_requests(in_mode.iter().map(|group| group.saved_requests).sum()),
-            );
+        if in_mode.is_empty() {
+            continue;
         }
+
+        let asleep = in_mode.iter().filter(|group| is_asleep(group)).count();
+        text += &format!("{asleep} of {} {sleep}", in_mode.len());
+        let freed: Resources = in_mode.iter().map(|group| group.saved_requests).sum();
+        if !freed.is_zero() {
+            text += &format!(", which {free} {}", format_requests(freed));
+        }
+        text += ".\n";
     }
     text + "`slimfaas report` has the history.\n"
 }
@@ -100,7 +103,7 @@ fn is_asleep(group: &GroupOverview) -> bool {
     }
 }
 
-fn group_row(group: &GroupOverview) -> [String; 6] {
+fn group_row(group: &GroupOverview) -> [String; 5] {
     let ready = group
         .members
         .iter()
@@ -109,7 +112,6 @@ fn group_row(group: &GroupOverview) -> [String; 6] {
         group_name(&group.name, &group.namespace),
         group.state_label().to_owned(),
         format!("{}/{}", ready.count(), group.members.len()),
-        format!("{} h", group.hours_slept),
         format_requests(group.saved_requests),
         cell(&group.reason),
     ]
@@ -291,7 +293,7 @@ mod tests {
     fn group(name: &str, phase: &str, saved: u64) -> GroupOverview {
         let group = json!({
             "Name": name, "Namespace": name, "Phase": phase, "State": phase, "Reason": "Why.",
-            "RunMode": RunMode::Real, "Awaited": [], "RelayedConnections": 0, "HoursSlept": 1.5,
+            "RunMode": RunMode::Real, "Awaited": [], "RelayedConnections": 0,
             "Members": [], "SavedRequests": {"CpuMillis": saved * 250, "MemoryBytes": saved << 30},
         });
         serde_json::from_value(group).unwrap()
@@ -306,10 +308,10 @@ mod tests {
         ];
 
         let expected = "\
-GROUP   STATE    READY   SLEPT/24H   FREED               REASON
-pr-3    Awake    0/0     1.5 h       none                Why.
-pr-1    Asleep   0/0     1.5 h       0.25 CPU, 1.0 GiB   Why.
-pr-2    Asleep   0/0     1.5 h       0.5 CPU, 2.0 GiB    Why.
+GROUP   STATE    READY   FREES NOW           REASON
+pr-3    Awake    0/0     none                Why.
+pr-1    Asleep   0/0     0.25 CPU, 1.0 GiB   Why.
+pr-2    Asleep   0/0     0.5 CPU, 2.0 GiB    Why.
 
 2 of 3 asleep, which frees 0.75 CPU, 3.0 GiB.
 `slimfaas report` has the history.

@@ -278,6 +278,7 @@ mod tests {
 
         let savings = SavingsReport {
             until: 0,
+            single_functions: 0,
             groups: vec![controller, preview, watched],
             removed: RemovedGroups {
                 count: 3,

@@ -24,13 +24,13 @@ impl QueueSummary {
         })
     }
 
-    /// Returns a sentence for each wait, each after a space.
-    pub(super) fn describe_waits(&self) -> String {
+    /// Returns a sentence for each wait of the function `name`, each after a space.
+    pub(super) fn describe_waits(&self, name: &str) -> String {
         let mut text = String::new();
         for &(reason, count) in &self.waits {
             let calls = counted(count, "queued call");
             let verb = if count == 1 { "waits" } else { "wait" };
-            text += &format!(" {calls} {verb} {}.", cause_and_remedy(reason));
+            text += &format!(" {calls} {verb} {}.", cause_and_remedy(reason, name));
         }
 
         if self.undelivered_callbacks > 0 {
@@ -44,11 +44,11 @@ impl QueueSummary {
     }
 }
 
-fn cause_and_remedy(reason: WaitReason) -> &'static str {
-    match reason {
+fn cause_and_remedy(reason: WaitReason, name: &str) -> String {
+    let text = match reason {
         WaitReason::StartTime => "for the start time that the caller has set",
         WaitReason::OrderingKey => "for an earlier call with the same ordering key to end",
-        WaitReason::RetryDelay => "for a retry; check the function's log",
+        WaitReason::RetryDelay => &format!("for a retry; see `slimfaas logs {name}`"),
         WaitReason::RetryBudget => {
             "for the retry budget, because calls keep failing; repair the function"
         }
@@ -57,12 +57,18 @@ fn cause_and_remedy(reason: WaitReason) -> &'static str {
              callbacks in the receiver's queue, or set WhenFull to DropOldest. `slimfaas queue \
              clients` names the client, which is this whole namespace for callbacks to another one"
         }
-        WaitReason::Paused => "because the queue is paused; run `slimfaas queue resume`",
+        WaitReason::Paused => {
+            &format!("because the queue is paused; run `slimfaas queue resume {name}`")
+        }
         WaitReason::NoReplica => "for a replica that takes calls",
-        WaitReason::ConcurrencyLimit => "for a free slot; allow more replicas or parallel requests",
+        WaitReason::ConcurrencyLimit => {
+            "for a free slot; add replicas, or raise NumberParallelRequestPerPod or \
+ NumberParallelRequest"
+        }
         WaitReason::RateLimit => "for the rate limit; raise MaxRequestsPerSecond",
         WaitReason::CompletionReport => {
             "for a completion report after a 202; if 202 means done, set AcceptedIsSuccess"
         }
-    }
+    };
+    text.to_owned()
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use slimfaas_config::plural::counted;
-use slimfaas_model::agent::{BUSY_CPUS, WorkKind};
+use slimfaas_model::agent::{BUSY_CPUS, WORK_DELAY_MAX, WorkKind};
 use slimfaas_model::example::{UseExample, UseState};
 use slimfaas_model::keep_up::KeepUpSetting;
 use slimfaas_model::plan::{Conflict, PreventedStop};
@@ -22,6 +22,9 @@ use crate::reasons::{Uses, remaining};
 /// Maximum difference between the times that two gateways assign to one direct connection. Each
 /// dates it by the agent's report, and tells its peers.
 const REPORT_SKEW: Duration = Duration::from_secs(1);
+
+/// The request in the example of a wake without a call, as by `slimfaas wake`.
+pub const WAKE_UP: &str = "a wake-up";
 
 /// Describes `reason` as a clause that can follow "because".
 pub fn because(reason: &Reason, spec: &FunctionSpec) -> String {
@@ -79,7 +82,7 @@ fn clause(reason: &Reason, spec: &FunctionSpec, it: &str) -> String {
         ),
         Reason::RunningJob(job) | Reason::DailyJob(job) => format!("the Job {job} is running"),
         Reason::StuckJob(job) => format!("the Job {job} is unfinished, and has no running pod"),
-        Reason::CalledForJobOrHold => format!("a running Job or a held group has called {it}"),
+        Reason::CalledForJobOrHold(_) => format!("a running Job or a held group has called {it}"),
     }
 }
 
@@ -165,6 +168,8 @@ pub struct ReasonList<'a>(Vec<ListedReason<'a>>);
 pub struct ReasonSummary {
     /// The strongest reason and what follows it, in sentences.
     pub text: String,
+    /// The strongest reason as a clause that can follow "because". A lasting text has none.
+    pub cause: Option<String>,
     /// Time until the last reason ends, unless a call comes first.
     pub sleeps_in: Option<Duration>,
     /// Clients use it at this moment.
@@ -244,9 +249,11 @@ impl<'a> ReasonList<'a> {
             _ => None,
         };
 
+        let mut cause = None;
         let text = if detail == ReasonDetail::Lasting {
             self.describe_lasting(&decision)
         } else {
+            cause = Some(first.clause());
             let mut sentences = vec![first.describe(detail)];
             sentences.extend(lasting.map(|entry| entry.describe(detail)));
             sentences.dedup();
@@ -255,9 +262,25 @@ impl<'a> ReasonList<'a> {
         };
         Some(ReasonSummary {
             text,
+            cause,
             sleeps_in,
             has_traffic: first.up.term == ReasonTerm::InUse && first.up.reason.is_traffic(),
         })
+    }
+
+    /// Words a reason that keeps one member up for a limited time, while its group may sleep.
+    pub fn describe_member_delay(&self, detail: ReasonDetail) -> Option<String> {
+        for entry in self.0.iter().filter(|entry| entry.stays_up_alone()) {
+            if let ReasonTerm::AtMost(left) = entry.up.term {
+                let limit = match detail {
+                    ReasonDetail::Lasting => at_most(WORK_DELAY_MAX),
+                    ReasonDetail::Callers | ReasonDetail::Requests => at_most(left),
+                };
+                let clause = entry.clause();
+                return Some(format!("A member stays up for {limit}, because {clause}."));
+            }
+        }
+        None
     }
 
     /// Returns the time until the inactivity timeout ends, if it runs.
@@ -378,8 +401,14 @@ impl ListedReason<'_> {
             Reason::KeptUp(KeepUpSetting::Minimum) if self.subject == ListSubject::Group => {
                 format!("{text} for {}", self.name())
             }
+            Reason::Call if self.is_wake_up() => format!("{} got {WAKE_UP}", self.name()),
             _ => text,
         }
+    }
+
+    fn is_wake_up(&self) -> bool {
+        let example = present_example(self.function, self.now);
+        example.is_some_and(|example| example.request == WAKE_UP)
     }
 
     /// Describes the obstacle behind the reason with its remedy, if there is one.
@@ -408,6 +437,9 @@ impl ListedReason<'_> {
         match (&self.up.reason, self.up.term) {
             (Reason::Call, _) => self.describe_last_call(detail),
             (reason, _) if reason.is_traffic() => self.describe_traffic(detail),
+            (Reason::CalledForJobOrHold(caller), _) if detail > ReasonDetail::Lasting => {
+                format!("{up} because {clause}. The caller is {caller}.")
+            }
             (Reason::FoundRunning | Reason::NeverCalled, _) => "No request yet.".to_owned(),
             (Reason::KeptUp(KeepUpSetting::Minimum), _) => format!("Always up: {clause}."),
             (_, ReasonTerm::AtMost(left)) if detail > ReasonDetail::Lasting => {
@@ -477,7 +509,7 @@ impl ListedReason<'_> {
         {
             let age = span(self.now.age_of(&example));
             text += &format!(
-                " Open for {age}: {}. Close it to allow sleep.",
+                " Open for {age}: {}. Sleep waits until it ends or is closed.",
                 example.client()
             );
         }

@@ -38,11 +38,13 @@ impl ExplainInput<'_> {
             ..decision.calendar
         };
 
-        match (state, describe_calendar(calendar, self.now)) {
+        match (state, describe_calendar(calendar, self.name, self.now)) {
             (FunctionState::Starting, _) if self.replicas_requested == 0 => text,
             (FunctionState::Starting, _) => "Starting.".to_owned(),
             (FunctionState::Asleep, _) if self.replicas_ready > 0 => "Frozen.".to_owned(),
-            (FunctionState::Asleep, Some(calendar)) if decision.is_off() => calendar,
+            (FunctionState::Asleep, Some(calendar)) if decision.is_off() => {
+                calendar + &self.and_start()
+            }
             (FunctionState::Asleep, _) => text,
             (_, Some(calendar)) if self.is_kept_awake() => calendar,
             _ => self.awake_by_use(),

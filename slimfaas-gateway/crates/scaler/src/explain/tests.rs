@@ -36,13 +36,13 @@ fn blocked(name: &str, kind: BlockerKind) -> Decision {
 fn function(requested: u32, ready: u32, decision: &Decision) -> ExplainInput<'_> {
     ExplainInput {
         now: NOW,
+        name: "web",
         spec: &SPEC,
         problems: &[],
         replicas_requested: requested,
         replicas_ready: ready,
         decision: Some((decision, secs(0))),
         unchanged_for: Some(secs(14 * 60)),
-        scale_cause: ScaleCause::Rules,
         refused: None,
         is_draining: false,
         failure: None,
@@ -51,7 +51,7 @@ fn function(requested: u32, ready: u32, decision: &Decision) -> ExplainInput<'_>
         has_obstacle: false,
         rollout: Rollout::Complete,
         wake: NextWake::ByAnyRequest,
-        was_called: false,
+        last_failure: None,
         frozen: None,
         stop_blocker: None,
         waiting: 0,
@@ -81,28 +81,31 @@ fn says_why_it_sleeps() {
     let text = "Asleep for 14 min. Wakes on the next request.";
     check(&input, Asleep, text);
 
-    input.was_called = true;
-    let text = "Asleep for 14 min, after 5 min without a request. Wakes on the next request.";
+    input.unchanged_for = Some(secs(9));
+    let text = "Just fell asleep. Wakes on the next request.";
     check(&input, Asleep, text);
 
-    input.scale_cause = ScaleCause::SleepRequest;
-    input.unchanged_for = Some(secs(9));
-    let text = "Just fell asleep, at an operator's request. Wakes on the next request.";
+    input.wake = NextWake::AfterFailure;
+    input.last_failure = Some("OOMKilled.");
+    let text = "Just fell asleep. Its last start failed, and the next request tries again. The \
+                cause was: OOMKilled.";
     check(&input, Asleep, text);
+
+    let by_hand = Decision {
+        ability: SleepAbility::Scheduled,
+        ..idle.clone()
+    };
+    input.decision = Some((&by_hand, secs(0)));
+    assert!(!explain(&input).text.contains("request"));
 
     let mut found = function(0, 0, &idle);
     found.unchanged_for = None;
     check(&found, Asleep, "Asleep. Wakes on the next request.");
 
-    let mut stopped = function(0, 0, &idle);
-    stopped.scale_cause = ScaleCause::OtherClient;
-    let text = "Stopped by another client 14 min ago. Wakes on the next request.";
-    check(&stopped, Asleep, text);
-
     let mut paused = function(0, 0, &idle);
     paused.queue.waits = vec![(WaitReason::Paused, 12)];
     let text = "Asleep for 14 min. Wakes on the next request. 12 queued calls wait because the queue \
-                is paused; run `slimfaas queue resume`.";
+                is paused; run `slimfaas queue resume web`.";
     check(&paused, Asleep, text);
 }
 
@@ -148,6 +151,13 @@ fn says_what_a_start_waits_for() {
                 answer yet.";
     check(&starting, Starting, text);
 
+    starting.reasons = Some(ReasonSummary {
+        cause: Some("it was called".to_owned()),
+        ..ReasonSummary::default()
+    });
+    let text = "Starting for a few seconds because it was called: its process does not answer yet.";
+    check(&starting, Starting, text);
+
     let text = "1 of 4 replicas are ready, the others start.";
     check(&function(4, 1, &wake), Starting, text);
 
@@ -156,6 +166,10 @@ fn says_what_a_start_waits_for() {
     waiting.waiting = 2;
     let text = "Waits for catalog-db, which is not ready. 2 requests wait.";
     check(&waiting, Starting, text);
+
+    let paused = StartFailure::new(FailureSeverity::Broken, "Stopped", "catalog-db is paused");
+    let text = "Waits for a dependency: catalog-db is paused. 2 requests wait.";
+    check(&failing(&waiting, &paused, 1), Starting, text);
 
     let unschedulable = decision(2, Reason::Unschedulable, None);
     let text = "Waits for a node with room for a new pod.";
@@ -244,7 +258,7 @@ fn required_action_comes_first() {
     let mut input = function(0, 0, &idle);
     input.queue.dead = 3;
     let text = format!(
-        "3 dead letters, which `slimfaas queue dead-letters` lists: replay or delete. {asleep}"
+        "3 dead letters, which `slimfaas queue dead-letters web` lists: replay or delete. {asleep}"
     );
     check(&input, Attention, &text);
 

@@ -19,7 +19,6 @@ use slimfaas_registry::view::{Function, View};
 use super::rates::{
     CallRates, RateWindow, RecentCalls, RecentRequests, RequestHistogram, RequestRates, rounded,
 };
-use crate::history::History;
 
 /// The source of an edge whose callers are not workloads of the cluster.
 pub(super) const OUTSIDE: &str = "outside";
@@ -32,7 +31,6 @@ const PERIODS_PER_HOUR: u64 = 24;
 /// The traffic through this gateway.
 pub(crate) struct OwnTraffic {
     registry: Arc<Registry>,
-    history: Arc<History>,
     recent: Mutex<RecentTraffic>,
 }
 
@@ -93,10 +91,9 @@ struct CallerTraffic {
 }
 
 impl OwnTraffic {
-    pub(super) fn new(registry: &Arc<Registry>, history: &Arc<History>) -> Self {
+    pub(super) fn new(registry: &Arc<Registry>) -> Self {
         Self {
             registry: Arc::clone(registry),
-            history: Arc::clone(history),
             recent: Mutex::default(),
         }
     }
@@ -115,7 +112,7 @@ impl OwnTraffic {
         let mut functions = BTreeMap::new();
         for function in view.iter() {
             let traffic = FunctionTraffic {
-                cold_start: self.history.cold_start(&function.id),
+                cold_start: function.live.start.last_receipt(),
                 protection: function.live.protection.generation(),
                 relayed_connections: function.live.direct.relayed.get(),
                 ..recent.rates_of(function)

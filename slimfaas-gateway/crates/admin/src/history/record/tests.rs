@@ -151,51 +151,36 @@ fn only_the_leader_attributes_scaling_to_other_clients() {
         fixture.pass(3, &[], wants(0, Reason::Idle));
 
         assert_eq!(fixture.texts(), [expected]);
-        let cause = fixture.record.observation().unwrap().scale_cause;
-        assert_eq!(cause == ScaleCause::OtherClient, is_leader);
     }
 }
 
 #[test]
-fn follower_attributes_a_stop_to_a_request_that_it_has_yet_to_grant() {
+fn knows_why_a_peer_has_woken_the_function() {
     let mut fixture = Fixture::new();
-    fixture.now.is_leader = false;
-    fixture.pass(1, &[PodState::Ready], wants(1, Reason::Call));
-
-    let now = clock::Tick::of(fixture.now.at);
-    fixture.function().live.request_sleep(now);
-    fixture.pass(0, &[], wants(1, Reason::Call));
-
-    let expected = "Scaled from 1 to 0 (an operator asked it to sleep)";
-    assert_eq!(fixture.texts(), [expected]);
-    let cause = fixture.record.observation().unwrap().scale_cause;
-    assert_eq!(cause, ScaleCause::SleepRequest);
-}
-
-#[test]
-fn follower_knows_why_the_leader_scaled() {
-    let mut fixture = Fixture::new();
-    fixture.now.is_leader = false;
 
     fixture.pass(0, &[], wants(0, Reason::Idle));
     // The registry shows the replicas before this gateway knows of the request.
     fixture.pass(1, &[], wants(1, Reason::WaitingRequests));
-    let ends = Decision {
-        needed_for: Some(Duration::from_millis(1500)),
-        ..wants(1, Reason::Call)
-    };
-    fixture.pass(1, &[PodState::Ready], ends.clone());
-    fixture.pass(0, &[], ends);
 
-    let texts = fixture.texts();
-    assert_eq!(
-        texts.first().unwrap(),
-        "Scaled from 0 to 1 (a request waits for it)"
-    );
-    assert_eq!(
-        texts.last().unwrap(),
-        "Scaled from 1 to 0 (it is not in use)"
-    );
+    let expected = "Scaled from 0 to 1 (a request waits for it)";
+    assert_eq!(fixture.texts(), [expected]);
+}
+
+#[test]
+fn keeps_the_cause_of_a_failed_start_until_a_replica_is_ready() {
+    let mut fixture = Fixture::new();
+    fixture.pass(1, &[PodState::Starting], wants(1, Reason::Call));
+    let cause = StartFailure::new(FailureSeverity::Broken, "ErrImagePull", "not found");
+    fixture
+        .record
+        .observe_failure(Some(cause), fixture.now.unix_ms);
+
+    fixture.pass(0, &[], wants(0, Reason::Idle));
+    let kept = fixture.record.last_failure();
+    assert_eq!(kept, Some("ErrImagePull: not found."));
+
+    fixture.pass(1, &[PodState::Ready], wants(1, Reason::Call));
+    assert_eq!(fixture.record.last_failure(), None);
 }
 
 #[test]

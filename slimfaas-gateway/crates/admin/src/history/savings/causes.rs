@@ -25,9 +25,12 @@ const HEALTH_CHECKS: [&str; 6] = [
     "readyz",
 ];
 
+/// The default path of Prometheus.
+const METRICS_PATH: &str = "/metrics";
+
 const ON_CLICK: &str = "Add a period with the mode OnClick to SlimFaas/Schedule, such as each \
     night. During it, visitors get a page with a button that starts the application, and other \
-    callers get an error.";
+    callers get an error. Running Jobs and held groups still wake it, which the mode Off prevents.";
 
 const OFF: &str = "Remove that obstacle, or add a period with the mode Off to SlimFaas/Schedule, \
     such as each night. During it, all calls fail.";
@@ -102,24 +105,25 @@ fn describe(cause: &RecordedCause, tenant: Option<&str>) -> String {
 fn remedy(cause: &RecordedCause) -> Option<String> {
     match cause.kind {
         CauseKind::Client => {
-            health_check_remedy(&client_of(cause)).or_else(|| Some(ON_CLICK.to_owned()))
+            monitor_remedy(&client_of(cause)).or_else(|| Some(ON_CLICK.to_owned()))
         }
         CauseKind::Obstacle => Some(OFF.to_owned()),
         CauseKind::Other => None,
     }
 }
 
-/// Returns the advice for a request, if that looks like a health check.
-pub(super) fn health_check_remedy(client: &UseExample) -> Option<String> {
+/// Returns the advice for a request, if that looks like a health check or a scrape.
+pub(super) fn monitor_remedy(client: &UseExample) -> Option<String> {
     let path = client.plain_path()?;
     let (_, last_segment) = path.rsplit_once('/')?;
-    if !HEALTH_CHECKS.contains(&last_segment) {
+    if path != METRICS_PATH && !HEALTH_CHECKS.contains(&last_segment) {
         return None;
     }
 
     Some(format!(
-        "If that is a health check, add Path:{path} to SlimFaas/NoWake. During sleep, SlimFaas \
-         then answers that path and all below it with 200 and the text \"asleep\"."
+        "If that is a monitor, add Path:{path} to SlimFaas/NoWake. During sleep, SlimFaas \
+         then answers that path and all below it with 200 and the text \"asleep\". That would \
+         let everyone pass a login check on this path."
     ))
 }
 
@@ -150,6 +154,8 @@ mod tests {
         for (request, expected) in [
             ("GET /api/healthz", "add Path:/api/healthz to"),
             ("GET /ping (Uptime-Kuma)", "add Path:/ping to"),
+            ("GET /metrics (Prometheus)", "add Path:/metrics to"),
+            ("GET /api/metrics", "OnClick"),
             ("GET /page", "OnClick"),
             ("GET /hello/orders", "OnClick"),
             ("GET /health/records", "OnClick"),

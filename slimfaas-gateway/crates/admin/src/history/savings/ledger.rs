@@ -285,10 +285,6 @@ impl GroupRecord {
         })
     }
 
-    pub(super) fn minutes_asleep_in_last_day(&self, now: u64) -> u64 {
-        self.hours(24, now).map(|hour| u64::from(hour.asleep)).sum()
-    }
-
     fn last_days(&self, days: u64, now: u64) -> impl Iterator<Item = &RecordedDay> {
         let first_day = first_day(days, now);
         self.days.iter().filter(move |day| day.number >= first_day)

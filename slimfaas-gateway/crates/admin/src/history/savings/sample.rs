@@ -168,6 +168,12 @@ pub(super) fn warnings(members: &[Arc<Function>]) -> Vec<String> {
         for problem in member.problems.iter() {
             warnings.push(format!("{name}: {problem}."));
         }
+        if member.live.start.progress().has_failed {
+            warnings.push(format!(
+                "{name}: its last start has failed; `slimfaas why {name}.{} --verbose` has the cause.",
+                member.id.namespace
+            ));
+        }
         if let Some(loss) = &member.plan.accepted_loss
             && member.spec.run_mode.is_dry()
         {

@@ -10,8 +10,8 @@ use super::{NearlyEmptyNode, PricedHours, ReportArguments, ReportOutput};
 use crate::output::{cell, table, wrap, wrap_advice};
 use crate::remote::overview::{format_requests, group_name};
 
-const NO_GROUPS: &str = "There are no groups yet. A dry run shows what namespaces would save: \
-                         see docs/guides/report.md.\n";
+const NO_GROUPS: &str = "There are no groups yet, and single functions have no report. A dry run \
+                         shows what namespaces would save: see docs/guides/report.md.\n";
 
 const NO_REQUESTS: &str =
     "No pod requests CPU or memory, so FREED is the share of the time asleep.\n";
@@ -38,7 +38,14 @@ pub(super) fn render(report: &ReportOutput, arguments: &ReportArguments) -> Stri
 
     sections.extend(groups.iter().filter_map(|group| findings(group, arguments)));
     sections.extend(report.nodes.as_deref().and_then(describe_nodes));
-    if arguments.cpu_price.or(arguments.memory_price).is_none() {
+    if report.savings.single_functions > 0 {
+        let functions = counted(report.savings.single_functions, "function");
+        sections.push(format!(
+            "Not covered: {functions} without SlimFaas/Group. See `slimfaas status`.\n"
+        ));
+    }
+    let has_requests = groups.iter().any(|group| !group.requests.is_zero());
+    if has_requests && arguments.cpu_price.or(arguments.memory_price).is_none() {
         sections.push("To see money, pass --cpu-price and --memory-price.\n".to_owned());
     }
     sections.join("\n")
@@ -135,7 +142,11 @@ fn row(group: &GroupReport, arguments: &ReportArguments) -> [String; 5] {
     freed.add(group.released, group.observed_seconds, arguments);
     [
         name,
-        format_requests(group.requests),
+        if group.requests.is_zero() {
+            "no CPU or memory".to_owned()
+        } else {
+            format_requests(group.requests)
+        },
         cell(
             &group
                 .freed_share

@@ -142,7 +142,7 @@ async fn counts_the_present_traffic() {
     web.live.examples.report_peers(Some(relay));
     assert_eq!(text(&web, Callers), "In use: 1 relayed connection open.");
     let expected = "web is in use: 1 relayed connection open. Open for a few seconds: a \
-                    connection from bank/web. Close it to allow sleep.";
+                    connection from bank/web. Sleep waits until it ends or is closed.";
     assert_eq!(text_of_group(&[web]), expected);
 }
 
@@ -226,4 +226,25 @@ fn reading_time() -> ReadingTime {
         tick: Tick::of(clock::now()),
         unix_millis: clock::unix_millis(),
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stored_text_does_not_name_the_caller_behind_a_counted_call() {
+    let reason = Reason::CalledForJobOrHold(FunctionId::new("bank", "migrate"));
+    let web = plain(
+        "web",
+        &[up(reason, ReasonScope::Group, ReasonTerm::Left(TIMEOUT))],
+    );
+
+    assert!(text(&web, Callers).contains("The caller is bank/migrate."));
+    assert!(!text(&web, Lasting).contains("bank"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_wake_by_hand_is_not_described_as_a_call() {
+    let web = plain("web", &[]);
+    call(&web, WAKE_UP).await;
+
+    let reasons = ReasonList::of_function(&web, reading_time());
+    assert_eq!(reasons.entries()[0].clause(), "it got a wake-up");
 }

@@ -173,7 +173,6 @@ impl NamespaceChannel {
         overview["Namespace"] = json!(self.namespace);
         overview["Awaited"] = json!([]);
         overview["RelayedConnections"] = json!(0);
-        overview["HoursSlept"] = json!(0);
         Some((key.clone(), overview))
     }
 

@@ -121,18 +121,23 @@ fn absolute_path_variable(name: &str) -> Option<PathBuf> {
 pub(super) fn find_gateway() -> LocalGateway {
     match find_in(Path::new(".")).or_else(|| find_in(&find_root()?)) {
         Some(endpoint) => LocalGateway::Running(endpoint),
+        None if find_root().is_some_and(|root| load_manifest(&root).is_none()) => {
+            LocalGateway::InvalidManifest
+        }
         None if exists_here() => LocalGateway::Stopped,
         None => LocalGateway::Absent,
     }
 }
 
+fn load_manifest(project: &Path) -> Option<manifest::Manifest> {
+    let files = [project.join(manifest::DEFAULT_FILE)];
+    let (manifest, _warnings) = manifest::load(&files, &[], &env::process_variables()).ok()?;
+    Some(manifest)
+}
+
 fn find_in(project: &Path) -> Option<LocalEndpoint> {
     let mut directories = Vec::new();
-
-    let files = [project.join(manifest::DEFAULT_FILE)];
-    if let Ok((manifest, _warnings)) = manifest::load(&files, &[], &env::process_variables()) {
-        directories.push(manifest.state.directory);
-    }
+    directories.extend(load_manifest(project).map(|manifest| manifest.state.directory));
 
     // The manifest may have another name, or be invalid at the moment.
     if let Ok(entries) = fs::read_dir(project.join(".slimfaas")) {

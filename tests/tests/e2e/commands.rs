@@ -65,7 +65,7 @@ fn commands_need_no_port_forward() -> Result<()> {
         .args(["check", "-n", "kube-public"])
         .output()?;
     ensure!(
-        String::from_utf8_lossy(&other.stdout).contains("0 installations"),
+        String::from_utf8_lossy(&other.stderr).contains("found no gateway"),
         "{other:?}"
     );
     for (arguments, expected) in [

@@ -88,9 +88,18 @@ fn commands_show_and_wake_functions() -> Result<()> {
         run(&gateway, "why shpo")
             .is_err_and(|error| error.to_string().contains("\"shpo\" does not exist"))
     );
+    ensure!(
+        run(&gateway, "why Shop")
+            .is_err_and(|error| error.to_string().contains("mean shop.default?"))
+    );
     gateway.terminate()?;
     ensure!(
         run(&gateway, "status").is_err_and(|error| error.to_string().contains("slimfaas local up"))
+    );
+
+    std::fs::write(gateway.directory().join("slimfaas.local.yaml"), "typo: 1")?;
+    ensure!(
+        run(&gateway, "status").is_err_and(|error| error.to_string().contains("local validate"))
     );
     Ok(())
 }
@@ -115,7 +124,7 @@ fn commands_show_the_preceding_action() -> Result<()> {
     ensure!(gateway.get("/function/shop/")?.status == 200);
     shows("status", "shop   Awake")?;
 
-    shows("sleep shop --timeout 60", "at an operator's request")?;
+    shows("sleep shop --timeout 60", "Just fell asleep")?;
     wait_for(
         &gateway,
         "why shop --verbose",

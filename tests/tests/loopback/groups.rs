@@ -218,7 +218,46 @@ fn why_promises_no_wake_that_a_request_would_not_get() -> Result<()> {
     wait_for(&gateway, "status", "that SlimFaas/NoWake does not list")?;
 
     ensure!(call(&gateway, "crash")? == 503);
-    wait_for(&gateway, "status", "Its last start failed")
+    wait_for(&gateway, "status", "Its last start failed")?;
+    wait_for(&gateway, "status", "The cause was: its process ended")
+}
+
+#[test]
+fn a_sleeping_group_points_to_the_cause_of_its_failed_start() -> Result<()> {
+    let annotations = format!("{GROUP} {}", timeout(8));
+    let gateway = start(&[function("crash", "exit 3", &annotations)])?;
+    ensure!(call(&gateway, "crash")? == 503);
+
+    wait_for(&gateway, "status", "`slimfaas why group/shop --verbose`")?;
+    wait_for(&gateway, "why group/shop -v -ojson", "exit code 3")?;
+    wait_for(&gateway, "report", "crash: its last start has failed")
+}
+
+#[test]
+fn why_names_a_wake_by_hand() -> Result<()> {
+    let gateway = start(&[member("web", "")])?;
+    run(&gateway, "wake shop")?;
+    wait_for(&gateway, "why shop", "a wake-up to web")
+}
+
+#[test]
+fn commands_say_what_they_do_not_cover() -> Result<()> {
+    let gateway = start(&[member("web", ""), function("single", "true", "")])?;
+
+    wait_for(&gateway, "report", "Not covered: 1 function")?;
+    ensure_fails(&gateway, "logs shop", "one of its members that runs: web")?;
+    ensure_fails(&gateway, "wake shop --for 2", "expected a unit")
+}
+
+#[test]
+fn why_says_that_a_scraper_keeps_a_single_function_awake() -> Result<()> {
+    let gateway = start(&[member("web", ""), function("single", "true", &timeout(2))])?;
+
+    eventually("the advice", LIMIT, || {
+        gateway.get("/function/single/metrics")?;
+        let why = run(&gateway, "why single -ojson")?;
+        Ok(why.contains("add Path:/metrics to").then_some(()))
+    })
 }
 
 #[test]
@@ -380,7 +419,11 @@ fn commands_show_wake_and_stop_a_group() -> Result<()> {
     wait_for(&gateway, "status", "shop.default   Asleep   0/2")?;
     wait_for(&gateway, "status", "1 of 1 asleep")?;
     ensure!(!run(&gateway, "status")?.contains("REQUESTS/S"));
-    wait_for(&gateway, "report --period 7d", "shop.default   none")?;
+    wait_for(
+        &gateway,
+        "report --period 7d",
+        "shop.default   no CPU or memory",
+    )?;
     ensure!(status(&gateway, "worker")?["Problems"].is_null());
 
     ensure!(run(&gateway, "wake shop")? == "group/shop is awake\n");
@@ -455,6 +498,8 @@ fn a_pause_overrides_calls_and_the_timeout() -> Result<()> {
     ensure!(call(&gateway, "web")? == 200);
     ensure!(status(&gateway, "mailer")?["NumberRequested"] == 0);
     wait_for(&gateway, "status", "Paused: mailer.")?;
+    ensure!(run(&gateway, "why mailer")?.contains("SlimFaas/Paused is Stopped"));
+    ensure_fails(&gateway, "wake mailer", "SlimFaas/Paused is Stopped")?;
 
     wait_for_replicas(&gateway, "web", 0)?;
     ensure!(status(&gateway, "pinned")?["NumberReady"] == 1);
@@ -486,7 +531,7 @@ fn only_a_person_wakes_a_group_that_is_off() -> Result<()> {
     wait_for(
         &gateway,
         "why web -ojson",
-        "run `slimfaas wake`. 1 request waits.",
+        "run `slimfaas wake web`. 1 request waits.",
     )?;
 
     run(&gateway, "wake shop")?;

@@ -201,7 +201,7 @@ spec:
         .arg(scratch.path())
         .output()?;
     ensure!(
-        output.stdout == b"Passed: 0 installations, 1 function, 0 errors, 0 warnings.\n",
+        output.stdout == b"Passed: 1 function, 0 errors, 0 warnings.\n",
         "{output:?}"
     );
     ensure!(String::from_utf8(output.stderr)?.contains("Skipped the hidden directory"));

@@ -333,10 +333,13 @@ fn describe_report(report: &CheckReport, failure_count: usize) -> String {
 }
 
 fn describe_totals(report: &CheckReport) -> String {
-    let mut totals = vec![
-        counted(report.installations, "installation"),
-        counted(report.functions, "function"),
-    ];
+    let mut totals = Vec::new();
+    if report.installations > 0 {
+        totals.push(counted(report.installations, "installation"));
+    }
+    if report.functions > 0 || report.members == 0 {
+        totals.push(counted(report.functions, "function"));
+    }
     if report.members > 0 {
         totals.push(counted(report.members, "group member"));
     }

@@ -81,6 +81,8 @@ pub enum LocalGateway {
     Absent,
     /// The directory is a project whose gateway does not run.
     Stopped,
+    /// The directory's manifest, which may say where its gateway keeps its address, is invalid.
+    InvalidManifest,
     /// The gateway runs.
     Running(LocalEndpoint),
 }
@@ -170,6 +172,12 @@ impl GatewayOptions {
             if let Some(url) = self.url.clone().or_else(local_url) {
                 return Ok(GatewayLocation::Url(url));
             }
+
+            ensure!(
+                !matches!(self.local, LocalGateway::InvalidManifest),
+                "found no gateway for this directory, and cannot read its manifest; see `slimfaas \
+                 local validate`. If none runs, start it with `slimfaas local up`"
+            );
 
             // A command in a project's directory must not reach a cluster just because the local
             // gateway has stopped.
@@ -341,6 +349,8 @@ impl GatewayConnection {
         let problem = response.bytes(BODY_BYTES_MAX).await?;
         let detail = received::error_detail(&problem[..]);
         let detail = printable(detail.as_deref().unwrap_or("no details"));
+        // A conflict is about the subject's state, and its status would add nothing.
+        ensure!(status != StatusCode::CONFLICT, detail);
         bail!("the gateway answered {status}: {detail}")
     }
 

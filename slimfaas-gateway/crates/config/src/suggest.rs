@@ -4,10 +4,7 @@
 const WORD_MAX: usize = 100;
 
 /// Returns the most similar of the `candidates`, if any is similar enough. Not case sensitive.
-pub(crate) fn nearest<'a>(
-    word: &str,
-    candidates: impl IntoIterator<Item = &'a str>,
-) -> Option<&'a str> {
+pub fn nearest<'a>(word: &str, candidates: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     if word.len() > WORD_MAX {
         return None;
     }

@@ -1,9 +1,11 @@
 //! `slimfaas logs`, and the argument that names a function.
 
-use anyhow::Result;
+use anyhow::{Result, bail};
 use clap::Args;
+use slimfaas_api::group::GroupOverview;
 
-use crate::connection::{GatewayConnection, encoded};
+use crate::connection::{GatewayConnection, NotFound, encoded};
+use crate::output::printable;
 
 #[derive(Args)]
 pub(crate) struct FunctionName {
@@ -63,5 +65,19 @@ pub(super) async fn print_logs(
     }
 
     let subject = format!("a replica of {}", name.subject());
-    gateway.copy_to_stdout(&path, &subject).await
+    let result = gateway.copy_to_stdout(&path, &subject).await;
+
+    // The other commands accept a group too.
+    let group_path = gateway.path("status-group", &name.function);
+    if result.as_ref().is_err_and(anyhow::Error::is::<NotFound>)
+        && let Ok(group) = gateway.get::<GroupOverview>(&group_path, &subject).await
+    {
+        let members: Vec<_> = group.members.iter().map(|member| &*member.name).collect();
+        bail!(printable(&format!(
+            "{} is a group; name one of its members that runs: {}",
+            name.function,
+            members.join(", ")
+        )));
+    }
+    result
 }

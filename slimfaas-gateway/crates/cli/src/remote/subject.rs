@@ -99,7 +99,13 @@ pub(super) async fn explain(
         WhyLength::Short
     };
 
-    let status = SubjectStatus::find(&gateway, &name).await?;
+    let status = match SubjectStatus::find(&gateway, &name).await {
+        Err(error) if error.is::<NotFound>() => {
+            let suggestion = gateway.suggest(name.trim_start_matches(GROUP_PREFIX)).await;
+            bail!("{error}{}", printable(&suggestion));
+        }
+        result => result?,
+    };
     output.print(&status, || match &status {
         SubjectStatus::Function(history) => why::render(&name, history, length),
         SubjectStatus::Group(group) => why::render_group(group, length),
@@ -395,7 +401,6 @@ mod tests {
             "Reason": "Awake. Slow to start: ledger.",
             "Awaited": [],
             "RelayedConnections": 0,
-            "HoursSlept": 0.0,
             "Members": [{
                 "Name": "ledger",
                 "State": "Attention",

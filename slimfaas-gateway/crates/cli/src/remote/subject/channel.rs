@@ -4,11 +4,13 @@
 #[cfg(feature = "kubernetes")]
 mod kubernetes;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::Result;
 use http::Method;
 use serde::de::DeserializeOwned;
+use slimfaas_config::suggest::nearest;
 
 use crate::connection::{GatewayConnection, GatewayLocation, GatewayOptions};
 use crate::remote::overview::fetch_state;
@@ -68,6 +70,31 @@ impl CommandChannel {
             }
             #[cfg(feature = "kubernetes")]
             Self::Namespace(channel) => channel.groups().await,
+        }
+    }
+
+    /// Returns `; did you mean NAME.NAMESPACE?` if a function or a group has a similar name.
+    pub(super) async fn suggest(&self, name: &str) -> String {
+        let state = match self {
+            Self::Http(gateway) if gateway.token.is_some() => fetch_state(gateway).await.ok(),
+            _ => None,
+        };
+        let Some(state) = state else {
+            return String::new();
+        };
+
+        let mut namespaces = BTreeMap::new();
+        for function in &state.functions {
+            namespaces.insert(function.name.as_str(), &function.namespace);
+        }
+        for group in &state.groups {
+            namespaces.insert(group.name.as_str(), &group.namespace);
+        }
+
+        let (name, _namespace) = name.rsplit_once('.').unwrap_or((name, ""));
+        match nearest(name, namespaces.keys().copied()) {
+            Some(similar) => format!("; did you mean {similar}.{}?", namespaces[similar]),
+            None => String::new(),
         }
     }
 

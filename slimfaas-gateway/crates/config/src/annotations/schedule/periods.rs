@@ -57,7 +57,10 @@ pub(super) fn read(document: &mut JsonObject<'_>, zone: &JsonField<Tz>) -> JsonF
 
     // The default zone of SlimFaas (.NET) would turn most applications off at the wrong time.
     if !entries.is_empty() && !matches!(zone, JsonField::Given(_)) {
-        return reject(document, "Periods: needs a valid TimeZoneID");
+        return reject(
+            document,
+            "Periods: needs a valid TimeZoneID beside it, such as \"Europe/Paris\"",
+        );
     }
     if entries.len() > PERIODS_MAX {
         return reject(

@@ -84,25 +84,46 @@ fn log_warnings(warnings: &[Problem]) {
 }
 
 /// Runs gateways until a termination signal; the local mode may have more than one. `on_started`
-/// gets the first gateway, once all listen.
+/// gets the first gateway, once all listen. A Ctrl-C during the shutdown aborts the gateways.
 pub(super) fn run_gateways(
     runtime: Runtime,
     termination: Termination,
     gateways: Vec<(Config, FunctionSource)>,
     on_started: impl FnMut(&App),
 ) -> Result<()> {
+    let (signal_sender, signal) = oneshot::channel();
     let result = runtime.block_on(async {
-        let mut running = start_all(termination, gateways, on_started).await?;
-        while let Some(joined) = running.join_next().await {
-            joined.context("the gateway panicked")??;
+        let running = start_all(signal, gateways, on_started).await?;
+        tokio::select! {
+            biased; // a shutdown that has completed is not reported as aborted
+            result = wait_for_gateways(running) => result,
+            () = wait_for_abort(termination, signal_sender) => {
+                Err(anyhow!("Ctrl-C aborted the shutdown and the calls in flight"))
+            }
         }
-        tracing::info!("ended");
-        Ok(())
     });
 
     // Blocking work must not delay the exit.
     runtime.shutdown_timeout(BLOCKING_SHUTDOWN_TIMEOUT);
     result
+}
+
+/// Waits until all gateways have ended, or one has failed.
+async fn wait_for_gateways(mut running: JoinSet<Result<()>>) -> Result<()> {
+    while let Some(joined) = running.join_next().await {
+        joined.context("the gateway panicked")??;
+    }
+    tracing::info!("ended");
+    Ok(())
+}
+
+/// Sends the name of the first signal to `gateways`, and then waits for a Ctrl-C. Other signals do
+/// not abort the shutdown, since supervisors and closing terminals may send several.
+async fn wait_for_abort(mut termination: Termination, gateways: oneshot::Sender<&'static str>) {
+    let signal = termination.wait().await;
+    let _ = gateways.send(signal);
+
+    termination.wait_for_ctrl_c().await;
 }
 
 /// Starts the gateways in reverse order, and calls `on_started` with gateway 0 once all have
@@ -111,11 +132,11 @@ pub(super) fn run_gateways(
 /// At the signal, all drain their requests at once, while the store still has its majority. Then
 /// they stop one after the other. Gateway 0 is the last, because it runs the local processes.
 async fn start_all(
-    mut termination: Termination,
+    signal: oneshot::Receiver<&'static str>,
     gateways: Vec<(Config, FunctionSource)>,
     mut on_started: impl FnMut(&App),
 ) -> Result<JoinSet<Result<()>>> {
-    let signal = async move { termination.wait().await }.shared();
+    let signal = async move { signal.await.unwrap_or("aborted") }.shared();
     let all_drained = Arc::new(Barrier::new(gateways.len()));
     let mut running = JoinSet::new();
     let mut previous_stopped = None;

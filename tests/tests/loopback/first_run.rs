@@ -422,6 +422,27 @@ fn no_process_outlives_the_gateway() -> Result<()> {
 }
 
 #[test]
+fn a_second_ctrl_c_aborts_the_drain_and_leaves_no_process() -> Result<()> {
+    let function = "  app:\n    command: ['${SLIMFAAS_EXE}', example-function]\n    \
+                    annotations: {SlimFaas/Function: 'true'}\n";
+    let options = [("SlimFaas__DrainTimeoutSeconds", "3600")];
+    let mut gateway = Gateway::local_with(function, &options)?;
+    let _in_flight = gateway.keep_awake("app")?;
+
+    gateway.signal(Signal::INT)?;
+    gateway.wait_until_draining()?;
+    gateway.signal(Signal::INT)?;
+
+    let status = gateway.wait()?;
+    let log = gateway.log();
+    assert_eq!(status.code(), Some(1), "{log}");
+    assert!(log.contains("Ctrl-C aborted the shutdown"), "{log}");
+    eventually("all have ended", LIMIT, || {
+        Ok(processes_in(gateway.directory()).is_empty().then_some(()))
+    })
+}
+
+#[test]
 fn a_failing_health_check_is_explained() -> Result<()> {
     let project = Project::new()?;
     let (gateway, _) = project

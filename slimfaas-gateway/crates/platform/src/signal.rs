@@ -8,6 +8,9 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 #[cfg(windows)]
 use tokio::signal::windows::{CtrlC as Signal, ctrl_c};
 
+/// The name of the signal that Ctrl-C sends.
+const CTRL_C: &str = if cfg!(windows) { "Ctrl-C" } else { "SIGINT" };
+
 /// A listener for SIGTERM (Kubernetes), SIGINT (Ctrl-C) and SIGHUP (a closed terminal).
 pub struct Termination(Vec<(&'static str, Signal)>);
 
@@ -34,18 +37,23 @@ impl Termination {
         })
         .await
     }
+
+    /// Waits for the next Ctrl-C, and ignores the other signals.
+    pub async fn wait_for_ctrl_c(&mut self) {
+        while self.wait().await != CTRL_C {}
+    }
 }
 
 #[cfg(windows)]
 fn install_handlers() -> io::Result<Vec<(&'static str, Signal)>> {
-    Ok(vec![("Ctrl-C", ctrl_c()?)])
+    Ok(vec![(CTRL_C, ctrl_c()?)])
 }
 
 #[cfg(unix)]
 fn install_handlers() -> io::Result<Vec<(&'static str, Signal)>> {
     let mut signals = vec![
         ("SIGTERM", signal(SignalKind::terminate())?),
-        ("SIGINT", signal(SignalKind::interrupt())?),
+        (CTRL_C, signal(SignalKind::interrupt())?),
     ];
     if !is_ignored(SignalKind::hangup()) {
         signals.push(("SIGHUP", signal(SignalKind::hangup())?));

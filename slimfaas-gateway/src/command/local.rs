@@ -194,7 +194,8 @@ fn run_generated(text: &str, serving: &ServingArguments) -> Result<(), CliFailur
     let (manifest, warnings) = parse_generated(text)?;
     let config = configure(&manifest, warnings, serving)?;
 
-    serve(&manifest, None, &config, serving).map_err(|error| with_port_advice(error, "--port"))?;
+    serve(&manifest, None, &config, serving)
+        .map_err(|error| with_port_advice(error, &config, "--port"))?;
     Ok(())
 }
 
@@ -224,7 +225,7 @@ fn up(files: ManifestFiles, serving: &ServingArguments) -> Result<(), CliFailure
     };
     let settings = "cluster.entrypointPort and cluster.nodeHttpPortBase";
     serve(&manifest, Some(reload), &config, serving)
-        .map_err(|error| with_port_advice(error, settings))?;
+        .map_err(|error| with_port_advice(error, &config, settings))?;
     Ok(())
 }
 
@@ -339,12 +340,19 @@ fn admin_token_file(gateways: &[(Config, FunctionSource)]) -> Option<PathBuf> {
     std::path::absolute(config.admin_token_file.as_ref()?).ok()
 }
 
-/// If a port could not be bound, adds the `settings` that choose another one.
-fn with_port_advice(error: anyhow::Error, settings: &str) -> anyhow::Error {
+/// If a port could not be bound, names the setting that chooses another one. `settings` choose the
+/// ports for calls.
+fn with_port_advice(error: anyhow::Error, config: &Config, settings: &str) -> anyhow::Error {
     let Some(BuildError::Listen { address, source }) = error.downcast_ref() else {
         return error;
     };
-    anyhow!("cannot listen on {address}: {source}; choose other ports with {settings}")
+
+    let advice = if config.dashboard.port == Some(address.port()) {
+        "choose another port with SlimFaas__Dashboard__Port".to_owned()
+    } else {
+        format!("choose other ports with {settings}")
+    };
+    anyhow!("cannot listen on {address}: {source}; {advice}")
 }
 
 fn warn_of_temporary_state(state: &StateOptions) {

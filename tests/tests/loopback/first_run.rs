@@ -247,6 +247,23 @@ fn run_needs_only_its_own_port_and_names_the_option_for_another() -> Result<()> 
 }
 
 #[test]
+fn a_busy_dashboard_port_names_its_own_setting() -> Result<()> {
+    let project = Project::new()?;
+    let port = reserve_ports(2)?;
+    let dashboard_port = port + 1;
+    let _other = std::net::TcpListener::bind(loopback(dashboard_port))?;
+
+    let output = project.run(&format!(
+        "export SlimFaas__Dashboard__Port={dashboard_port}; \
+         slimfaas local run --port {port} -- slimfaas example-function 2>&1 || :"
+    ))?;
+
+    let advice = "choose another port with SlimFaas__Dashboard__Port";
+    assert!(output.contains(advice), "{output}");
+    Ok(())
+}
+
+#[test]
 fn a_stream_of_the_old_process_does_not_keep_the_new_one_from_starting() -> Result<()> {
     let project = Project::new()?;
     let (gateway, address) =

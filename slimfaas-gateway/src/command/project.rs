@@ -29,7 +29,7 @@ fn exists_here() -> bool {
 }
 
 /// Returns the closest directory with a manifest, from the working directory upwards.
-fn find_root() -> Option<PathBuf> {
+pub(super) fn find_root() -> Option<PathBuf> {
     let here = std::env::current_dir().ok()?;
     here.ancestors()
         .find(|dir| dir.join(manifest::DEFAULT_FILE).is_file())

@@ -354,6 +354,18 @@ fn up_writes_nothing_into_the_project() -> Result<()> {
 }
 
 #[test]
+fn store_commands_find_the_project_from_a_subdirectory() -> Result<()> {
+    let project = Project::new()?;
+    let (_gateway, _) = up(&project, "", "")?;
+    project.run("cp other.yaml slimfaas.local.yaml; mkdir src")?;
+
+    let status = project.run("cd src; slimfaas store status --wait 120")?;
+
+    assert!(status.starts_with("NAME"), "{status}");
+    Ok(())
+}
+
+#[test]
 fn up_warns_of_state_inside_the_project() -> Result<()> {
     let project = Project::new()?;
     let (mut gateway, _) = up(&project, "directory: .slimfaas/slimfaas-local", "")?;

@@ -35,8 +35,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Args)]
 pub(crate) struct LocalTarget {
-    /// The store's directory; defaults to that of slimfaas.local.yaml if it is here, and else to
-    /// the gateway's.
+    /// The store's directory; defaults to that of the slimfaas.local.yaml in or above the working
+    /// directory, and else to the gateway's.
     #[arg(long, value_name = "DIR")]
     directory: Option<PathBuf>,
 }
@@ -170,12 +170,12 @@ impl LocalTarget {
 
     /// Returns the configuration that a gateway would have here.
     fn gateway_config(&self) -> Result<Config> {
-        let file = PathBuf::from(manifest::DEFAULT_FILE);
-        if self.directory.is_some() || !file.is_file() {
+        let (None, Some(root)) = (&self.directory, project::find_root()) else {
             return Ok(env::from_process()?.config);
-        }
+        };
 
-        let variables = project::variables(Path::new(""));
+        let file = root.join(manifest::DEFAULT_FILE);
+        let variables = project::variables(&root);
         let title = "cannot load the manifest; select the store with --directory";
         let (manifest, _warnings) = manifest::load(&[file], &[], &variables)
             .map_err(|problems| problems_error(title, &problems))?;

@@ -104,6 +104,23 @@ fn commands_show_and_wake_functions() -> Result<()> {
     Ok(())
 }
 
+/// The presubmit also runs this test against the build without Kubernetes.
+#[test]
+fn cluster_options_are_offered_only_with_kubernetes_support() -> Result<()> {
+    let mut gateway = Gateway::local_manifest(MANIFEST, &[])?;
+    gateway.terminate()?;
+    let has_kubernetes = !run(&gateway, "--help")?.contains("no Kubernetes support");
+
+    let help = run(&gateway, "status --help")?;
+    assert_eq!(help.contains("--namespace"), has_kubernetes, "{help}");
+    assert_eq!(help.contains("--context"), has_kubernetes, "{help}");
+
+    let error = run(&gateway, "status").err().context("a gateway answers")?;
+    let advice = error.to_string();
+    assert_eq!(advice.contains("--namespace"), has_kubernetes, "{advice}");
+    Ok(())
+}
+
 #[test]
 fn commands_show_the_preceding_action() -> Result<()> {
     // With this interval, no periodic reading hides a stale one.

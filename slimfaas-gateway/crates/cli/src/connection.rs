@@ -31,6 +31,13 @@ const BODY_BYTES_MAX: usize = 256 << 20;
 
 const DEFAULT_URL: &str = "http://localhost:30021";
 
+/// The options by which this build can select a gateway, for error messages.
+const GATEWAY_OPTIONS: &str = if cfg!(feature = "kubernetes") {
+    "--namespace or --url"
+} else {
+    "--url"
+};
+
 const HELP_HEADING: &str =
     "Gateway (by default the one started in this directory, else that of the kubeconfig)";
 
@@ -54,9 +61,11 @@ pub(super) struct GatewayOptions {
 pub(super) struct ClusterOptions {
     /// The namespace of the workloads; the command finds the gateways that serve it.
     #[arg(short, long, global = true)]
+    #[cfg_attr(not(feature = "kubernetes"), arg(hide = true))]
     pub(super) namespace: Option<String>,
     /// The context of the kubeconfig.
     #[arg(long, global = true)]
+    #[cfg_attr(not(feature = "kubernetes"), arg(hide = true))]
     context: Option<String>,
 }
 
@@ -184,7 +193,7 @@ impl GatewayOptions {
             ensure!(
                 matches!(self.local, LocalGateway::Absent),
                 "no gateway runs for this directory; start it with `slimfaas local up` or \
-                 `slimfaas local run`, or select one with --namespace or --url"
+                 `slimfaas local run`, or select one with {GATEWAY_OPTIONS}"
             );
         }
 
@@ -373,7 +382,7 @@ impl GatewayConnection {
         let stream = net::connect(&address, TIMEOUT).await.with_context(|| {
             format!(
                 "no gateway at {name}; start one with `slimfaas local up`, or select one with \
-                 --namespace or --url"
+                 {GATEWAY_OPTIONS}"
             )
         })?;
 

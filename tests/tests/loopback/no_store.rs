@@ -2,9 +2,11 @@
 
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
+use slimfaas_tests::process::Scratch;
 
 use super::backend::{Backend, ok};
 use super::client::{self, Answer};
+use super::commands;
 use super::gateway::{Fixed, Gateway};
 
 /// The starts of the documented paths that work without a store. Every other one must say that it
@@ -91,5 +93,25 @@ fn every_route_that_needs_the_store_says_how_to_add_it() -> Result<()> {
     }
 
     assert_eq!(gateway.get("/function/public/")?.status, 200);
+    Ok(())
+}
+
+#[test]
+fn the_list_of_queues_says_how_to_add_the_store() -> Result<()> {
+    let backend = Backend::start(|_| ok(""))?;
+    let dir = Scratch::new("token")?;
+    let token_file = dir.path().join("token");
+    std::fs::write(&token_file, "0123456789abcdef0123456789abcdef")?;
+    let gateway = Fixed::at(backend.address)
+        .set("SlimFaas__Store__Directory", "none")
+        .set("SlimFaas__AdminTokenFile", token_file.display())
+        .start_ready()?;
+    std::fs::copy(&token_file, gateway.directory().join("token"))?;
+
+    let arguments = format!("queue --url http://{} --token-file token", gateway.address);
+    let result = commands::run(&gateway, &arguments);
+
+    let error = result.err().context("the command has succeeded")?;
+    assert!(error.to_string().contains("#change-the-storage"), "{error}");
     Ok(())
 }

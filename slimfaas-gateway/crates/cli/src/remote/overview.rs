@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use serde::Serialize;
 use slimfaas_api::group::GroupOverview;
 use slimfaas_api::stream::{
@@ -150,7 +150,21 @@ fn function_row(function: &ReceivedFunction, name: String) -> [String; 7] {
 
 /// Prints a row for each function that has a queue, and one for its result callbacks.
 pub(super) async fn list_queues(gateway: &GatewayConnection, output: &OutputOptions) -> Result<()> {
-    let functions = fetch_state(gateway).await?.functions;
+    let ReceivedState {
+        functions,
+        gateways,
+        ..
+    } = fetch_state(gateway).await?;
+
+    // A gateway with a store always reports the index of its own log.
+    let lacks_store = gateways
+        .iter()
+        .any(|member| member.is_self && member.log.is_none());
+    ensure!(
+        !lacks_store,
+        "queues need the store, and the gateway runs without one: to add it, follow \
+         docs/reference/kubernetes.md#change-the-storage"
+    );
 
     let mut queues = Vec::new();
     for function in &functions {

@@ -274,7 +274,7 @@ impl<'a> SimulatedGateway<'a> {
                 _ if sleeps_by_schedule && function.plan.only_limits_ability(conflict) => {
                     Finding::new(Severity::Note, object, conflict.to_problem().message)
                 }
-                Conflict::NoService | Conflict::GroupUnreachable => self
+                Conflict::NoService => self
                     .inventory
                     .dangling_reference(object, conflict.to_problem()),
                 Conflict::CalledByApiServer(extension) if !reads_extensions => {

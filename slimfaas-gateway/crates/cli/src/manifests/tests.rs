@@ -921,6 +921,19 @@ fn a_member_needs_no_port() {
 }
 
 #[test]
+fn a_group_without_a_service_is_only_a_warning_on_a_cluster() {
+    let group = annotated(namespace(), "Group", "shop");
+    let objects = vec![group, deployment("jobs", "work")];
+
+    let report =
+        Examination::new(objects, Origin::Cluster, "shop", NamespaceGroups::Declared).finish(&[]);
+
+    let mut findings = report.findings.iter();
+    let found = findings.find(|finding| finding.message.contains("nothing could wake the group"));
+    assert_eq!(found.unwrap().severity, Severity::Warning);
+}
+
+#[test]
 fn finds_misplaced_annotations_of_groups() {
     let web = || deployment("web", "serve");
     for (object, expected) in [

@@ -17,7 +17,7 @@ use slimfaas_kubernetes::offline::{OfflineIndex, PlanEnvironment, WakeRemedy, jo
 use slimfaas_model::access::path::PathPrefix;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::plan::{
-    AgentSupport, Conflict, PodData, ScaleToZero, ServiceSupport, TargetPort,
+    AgentSupport, Conflict, DataLoss, PodData, ScaleToZero, ServiceSupport, TargetPort,
 };
 use slimfaas_model::spec::{Dependency, FunctionSpec};
 use slimfaas_registry::Registry;
@@ -28,7 +28,8 @@ use slimfaas_scaler::scraper::query_problems;
 use super::finding::{Finding, Severity};
 use super::inventory::Inventory;
 use super::manifest::{
-    creates_pods, is_function, is_scalable, kind, name, namespace, template, text, title, typed,
+    creates_pods, is_function, is_scalable, kind, name, namespace, pod_template, template, text,
+    title, typed,
 };
 use super::network_policies;
 use super::relays;
@@ -218,6 +219,7 @@ impl<'a> SimulatedGateway<'a> {
             self.examine_configuration(object, &id, findings);
             self.examine_exclusions(object, &id, findings);
             self.examine_plan(object, function, findings);
+            examine_eviction(object, function, findings);
             self.examine_hidden_data(object, function, findings);
             self.examine_target_ports(object, findings);
             self.examine_bypasses(object, &function.spec, findings);
@@ -455,6 +457,29 @@ impl<'a> SimulatedGateway<'a> {
             );
             findings.push(Finding::error(object, message));
         }
+    }
+}
+
+/// Notes that a node autoscaler may evict a member that stays up for its data. Either annotation
+/// is enough, since the objects do not show which autoscaler the cluster has.
+fn examine_eviction(object: &Value, function: &Function, findings: &mut Vec<Finding>) {
+    let mut conflicts = function.plan.conflicts.iter();
+    let loses_data = conflicts.any(|conflict| match conflict {
+        // An eviction keeps the volume claims, and the data of a sealed server.
+        Conflict::LosesData(DataLoss::ClaimsDeleted | DataLoss::Sealed(_), _) => false,
+        Conflict::LosesData(..) => true,
+        _ => false,
+    });
+
+    let pod_annotations = &pod_template(object)["metadata"]["annotations"];
+    let is_protected = pod_annotations["karpenter.sh/do-not-disrupt"] == "true"
+        || pod_annotations["cluster-autoscaler.kubernetes.io/safe-to-evict"] == "false";
+
+    if function.spec.group.is_some() && loses_data && !is_protected {
+        let message = "a node autoscaler may evict it from a node that sleep has emptied, which \
+                       loses its data too; annotate its pods with karpenter.sh/do-not-disrupt: \
+                       \"true\", or cluster-autoscaler.kubernetes.io/safe-to-evict: \"false\"";
+        findings.push(Finding::new(Severity::Note, object, message));
     }
 }
 

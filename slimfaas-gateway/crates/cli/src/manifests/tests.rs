@@ -507,6 +507,33 @@ fn a_loss_of_data_names_the_other_risks_that_its_consent_accepts() {
     }
 }
 
+#[test]
+fn notes_that_a_node_autoscaler_may_evict_a_member_that_stays_up_for_its_data() {
+    let postgres = |key: &str, value: &str| {
+        let mut member = deployment("db", "postgres");
+        member["spec"]["template"]["metadata"]["annotations"] = json!({key: value});
+        member
+    };
+    let karpenter = "karpenter.sh/do-not-disrupt";
+    let cluster_autoscaler = "cluster-autoscaler.kubernetes.io/safe-to-evict";
+    let note = Some(Severity::Note);
+
+    for (member, expected) in [
+        (deployment("db", "postgres"), note),
+        (postgres(cluster_autoscaler, "true"), note),
+        (postgres(cluster_autoscaler, "false"), None),
+        (postgres(karpenter, "true"), None),
+        (postgres("SlimFaas/SafeToStop", "true"), None),
+        (database("Delete"), None),
+    ] {
+        let report = as_group(vec![member.clone(), service("db", "tcp")]);
+
+        let mut findings = report.findings.iter();
+        let found = findings.find(|finding| finding.message.contains("may evict it"));
+        assert_eq!(found.map(|finding| finding.severity), expected, "{member}");
+    }
+}
+
 fn pod_of(kind: &str, name: &str) -> Value {
     let owner =
         json!({"apiVersion": "v1", "kind": kind, "name": name, "uid": "owner", "controller": true});

@@ -246,8 +246,8 @@ impl<'a> SimulatedGateway<'a> {
             }
         } else if expects_gateway {
             let message = "no gateway serves its namespace; give the Namespace the chart's \
-                           namespaceLabel (by default slimfaas.io/served-by=default), add it to \
-                           the value namespaces, or install a gateway there";
+                           namespaceLabel (by default slimfaas.io/served-by=default), or install \
+                           a gateway there";
             findings.push(self.inventory.dangling_reference(object, message));
         }
     }

@@ -987,6 +987,7 @@ fn a_group_on_a_cluster_needs_a_gateway_and_agents() {
 
     let findings = format!("{:?}", report.findings);
     assert!(findings.contains("no gateway serves"), "{findings}");
+    assert!(findings.contains("=default), or install a"), "{findings}");
     assert!(findings.contains("only node agents can tell"), "{findings}");
 }
 

@@ -52,11 +52,12 @@ fn cause_and_remedy(reason: WaitReason, name: &str) -> String {
         WaitReason::RetryBudget => {
             "for the retry budget, because calls keep failing; repair the function"
         }
-        WaitReason::UnreadResults => {
+        WaitReason::UnreadResults => &format!(
             "because unread results fill a client's share; read them, replay their dead \
              callbacks in the receiver's queue, or set WhenFull to DropOldest. `slimfaas queue \
-             clients` names the client, which is this whole namespace for callbacks to another one"
-        }
+             clients {name}` names the client, which is this whole namespace for callbacks to \
+             another one"
+        ),
         WaitReason::Paused => {
             &format!("because the queue is paused; run `slimfaas queue resume {name}`")
         }
@@ -71,4 +72,21 @@ fn cause_and_remedy(reason: WaitReason, name: &str) -> String {
         }
     };
     text.to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn suggested_commands_name_the_function() {
+        for (reason, command) in [
+            (WaitReason::RetryDelay, "`slimfaas logs shop`"),
+            (WaitReason::UnreadResults, "`slimfaas queue clients shop`"),
+            (WaitReason::Paused, "`slimfaas queue resume shop`"),
+        ] {
+            let text = cause_and_remedy(reason, "shop");
+            assert!(text.contains(command), "{text}");
+        }
+    }
 }

@@ -127,7 +127,7 @@ impl StatusPeers {
         }
     }
 
-    /// Retenant_permits the other gateways, sorted by name.
+    /// Returns the other gateways, sorted by name.
     fn others(&self) -> Vec<Peer> {
         let mut peers = self.membership.borrow().to_vec();
         peers.retain(|peer| peer.name != self.own_name);

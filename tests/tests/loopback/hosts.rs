@@ -104,7 +104,7 @@ fn every_path_of_a_functions_host_is_the_functions() -> Result<()> {
 fn a_private_functions_host_looks_like_an_unknown_one() -> Result<()> {
     let backend = mirror()?;
     let private = json!({"SlimFaas/DefaultVisibility": "Private", "SlimFaas/Cors": "Function", "SlimFaas/WaitingPage": "true",
-        "SlimFaas/NoWake": "Path:/"});
+        "SlimFaas/NoWake": "Path:/metrics"});
     let gateway = start(
         &backend,
         &[
@@ -134,7 +134,7 @@ fn a_private_functions_host_looks_like_an_unknown_one() -> Result<()> {
         let by_prefix = |name| {
             send(
                 &gateway,
-                &format!("{method} /function/{name}"),
+                &format!("{method} /function/{name}/metrics"),
                 "h",
                 headers,
             )

@@ -1498,8 +1498,8 @@ fn suggests_the_annotation_for_another_prefix() {
 }
 
 #[test]
-fn warns_of_a_monitor_rule_that_covers_all_paths() {
-    for (rule, expected) in [("Path:/", Some("covers all paths")), ("Path:/up", None)] {
+fn rejects_a_monitor_rule_that_covers_all_paths() {
+    for (rule, expected) in [("Path:/", Some("use Monitor:")), ("Path:/up", None)] {
         check(&[&on_pods(function("web"), "NoWake", rule)], expected);
     }
 }

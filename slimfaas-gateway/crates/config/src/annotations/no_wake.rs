@@ -1,6 +1,6 @@
 //! `SlimFaas/NoWake`: traffic that neither wakes a function nor keeps it awake.
 
-use slimfaas_model::access::path::PathPrefix;
+use slimfaas_model::access::path::{PathPrefix, RequestPath};
 use slimfaas_model::access::visibility::CallerSelector;
 use slimfaas_model::monitor::UserAgentRule;
 use slimfaas_model::net::network::IpNetwork;
@@ -10,7 +10,8 @@ use super::lists::short_list;
 
 const USER_AGENT_BYTES_MAX: usize = 64;
 
-const ALLOWED: &str = "Path:/path (without * ? # or ;), UserAgent:text (up to 64 bytes), \
+const ALLOWED: &str = "Path:/path (without * ? # or ;, and not / alone: use Monitor: for that), \
+                       UserAgent:text (up to 64 bytes), \
                        Monitor:/path text, Caller:workload, Caller:namespace/workload, \
                        Caller:namespace/* or Network:address/length";
 
@@ -37,7 +38,7 @@ fn parse_rule(entry: &str) -> Option<NoWakeRule> {
     let value = value.trim();
 
     match kind.trim().to_ascii_lowercase().as_str() {
-        "path" if is_literal_path(value) => Some(NoWakeRule::Path(PathPrefix::new(value))),
+        "path" if is_literal_path(value) => path_rule(value),
         "useragent" => user_agent_rule(value, None),
         "monitor" => match value.split_once(' ')? {
             (path, part) if is_literal_path(path) => user_agent_rule(part.trim(), Some(path)),
@@ -47,6 +48,16 @@ fn parse_rule(entry: &str) -> Option<NoWakeRule> {
         "network" => value.parse().ok().map(NoWakeRule::Network),
         _ => None,
     }
+}
+
+fn path_rule(path: &str) -> Option<NoWakeRule> {
+    let prefix = PathPrefix::new(path);
+
+    // The root would match every visitor, so none could wake the function.
+    if RequestPath::ROOT.is_below(&prefix) {
+        return None;
+    }
+    Some(NoWakeRule::Path(prefix))
 }
 
 fn user_agent_rule(part: &str, path: Option<&str>) -> Option<NoWakeRule> {
@@ -115,6 +126,9 @@ mod tests {
         for entry in [
             "/health",
             "Path:",
+            "Path:/",
+            "Path://",
+            "Path:/health/..",
             "Path:health",
             "Path:/status/*",
             "UserAgent:",

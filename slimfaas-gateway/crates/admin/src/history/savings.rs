@@ -209,7 +209,8 @@ impl History {
             };
             report.freed_share = freed_share(&report);
             let timeout = members[0].live.planned().idle_timeout;
-            causes::add_to(&mut report, &record.causes(days, now), timeout, tenant);
+            let recorded = record.causes(days, now);
+            causes::add_to(&mut report, &recorded, &specs_of(&members), timeout, tenant);
             groups.push(report);
         }
 
@@ -250,7 +251,8 @@ impl History {
         let record = savings.ledger.get(&id.namespace, key)?;
         let mut report = record.report(DAYS_MAX, now);
         let timeout = member.live.planned().idle_timeout;
-        causes::add_to(&mut report, &record.causes(DAYS_MAX, now), timeout, None);
+        let recorded = record.causes(DAYS_MAX, now);
+        causes::add_to(&mut report, &recorded, &specs_of(members), timeout, None);
 
         let remedy = report.kept_awake_by.first()?.remedy.as_ref()?;
         let cause = report.obstacle?;
@@ -315,6 +317,13 @@ fn each_group(read: fn(&PresentGroup) -> f64) -> impl Reader<Arc<History>> {
 fn key_of(id: &GroupId, mode: RunMode, orchestrator: &dyn Orchestrator) -> u64 {
     let uid = orchestrator.namespace_uid(&id.namespace);
     record_key(&uid.unwrap_or_default(), &id.name, mode)
+}
+
+fn specs_of(members: &[Arc<Function>]) -> causes::MemberSpecs<'_> {
+    members
+        .iter()
+        .map(|member| (&*member.id.name, &*member.spec))
+        .collect()
 }
 
 fn unix_secs() -> u64 {

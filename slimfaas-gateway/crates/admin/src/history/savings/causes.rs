@@ -1,9 +1,12 @@
 //! Words the causes of a group's time awake, and advises on the main one if it rarely sleeps. Pure.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use slimfaas_api::report::{AwakeCause, GroupReport};
+use slimfaas_model::access::path::RequestPath;
 use slimfaas_model::example::{UseExample, UseState};
+use slimfaas_model::spec::FunctionSpec;
 
 use super::ledger::{CauseKind, RecordedCause};
 
@@ -35,11 +38,15 @@ const ON_CLICK: &str = "Add a period with the mode OnClick to SlimFaas/Schedule,
 const OFF: &str = "Remove that obstacle, or add a period with the mode Off to SlimFaas/Schedule, \
     such as each night. During it, all calls fail.";
 
+/// The present settings of a group's members, by their names.
+pub(super) type MemberSpecs<'a> = BTreeMap<&'a str, &'a FunctionSpec>;
+
 /// Adds the `recorded` causes to a report, the longest first. For the reader of one namespace, a
 /// `tenant`, they name no other.
 pub(super) fn add_to(
     report: &mut GroupReport,
     recorded: &[(&RecordedCause, u64)],
+    specs: &MemberSpecs<'_>,
     idle_timeout: Duration,
     tenant: Option<&str>,
 ) {
@@ -57,7 +64,7 @@ pub(super) fn add_to(
         && let Some((main, _)) = recorded.first()
     {
         report.obstacle = Some(headline(main, tenant));
-        report.kept_awake_by[0].remedy = remedy(main);
+        report.kept_awake_by[0].remedy = remedy(main, specs);
     }
 
     // The ledger has forgotten the causes that were rare.
@@ -102,14 +109,44 @@ fn describe(cause: &RecordedCause, tenant: Option<&str>) -> String {
     format!("{headline}: {}", cause.example)
 }
 
-fn remedy(cause: &RecordedCause) -> Option<String> {
-    match cause.kind {
+/// Returns the advice for a cause, unless the owner has followed it since the cause was recorded.
+fn remedy(cause: &RecordedCause, specs: &MemberSpecs<'_>) -> Option<String> {
+    let add_period = match cause.kind {
         CauseKind::Client => {
-            monitor_remedy(&client_of(cause)).or_else(|| Some(ON_CLICK.to_owned()))
+            let client = client_of(cause);
+            let member = specs.get(cause.subject.as_str());
+            if member.is_some_and(|spec| lists_path(spec, &client)) {
+                return None;
+            }
+            if let Some(advice) = monitor_remedy(&client) {
+                return Some(advice);
+            }
+            ON_CLICK
         }
-        CauseKind::Obstacle => Some(OFF.to_owned()),
-        CauseKind::Other => None,
+        CauseKind::Obstacle => OFF,
+        CauseKind::Other => return None,
+    };
+
+    if specs.values().any(|spec| has_off_period(spec)) {
+        return None;
     }
+    Some(add_period.to_owned())
+}
+
+/// Returns whether a `Path:` entry of `SlimFaas/NoWake` covers the request of `client`.
+fn lists_path(spec: &FunctionSpec, client: &UseExample) -> bool {
+    let Some(path) = client.plain_path() else {
+        return false;
+    };
+
+    let path = RequestPath::new(path);
+    let mut prefixes = spec.web.monitors.paths.iter();
+    prefixes.any(|prefix| path.is_below(prefix))
+}
+
+fn has_off_period(spec: &FunctionSpec) -> bool {
+    let mut periods = spec.schedule.iter().flat_map(|schedule| &schedule.periods);
+    periods.any(|period| period.mode.is_off())
 }
 
 /// Returns the advice for a request, if that looks like a health check or a scrape.
@@ -129,6 +166,9 @@ pub(super) fn monitor_remedy(client: &UseExample) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+    use slimfaas_config::annotations;
+
     use super::*;
 
     const TIMEOUT: Duration = Duration::from_secs(300);
@@ -145,8 +185,43 @@ mod tests {
             asleep_seconds,
             ..GroupReport::default()
         };
-        add_to(&mut report, &[(&cause, awake_seconds - 10)], TIMEOUT, None);
+        let recorded = [(&cause, awake_seconds - 10)];
+        add_to(&mut report, &recorded, &MemberSpecs::new(), TIMEOUT, None);
         report
+    }
+
+    #[test]
+    fn omits_a_remedy_that_is_already_applied() {
+        use CauseKind::{Client, Obstacle};
+
+        let no_wake = |rule: &str| ("SlimFaas/NoWake".to_owned(), rule.to_owned());
+        let period = |mode: &str| {
+            let schedule = json!({"TimeZoneID": "UTC", "Periods": [{"Mode": mode}]});
+            ("SlimFaas/Schedule".to_owned(), schedule.to_string())
+        };
+
+        for (kind, request, member, annotation, has_remedy) in [
+            (Client, "GET /health", "web", no_wake("Path:/health"), false),
+            (Client, "GET /health", "web", no_wake("Path:/ping"), true),
+            (Client, "GET /health", "db", no_wake("Path:/health"), true),
+            (Client, "GET /health", "web", period("Off"), true),
+            (Client, "GET /page", "db", period("OnClick"), false),
+            (Client, "GET /page", "web", period("Awake"), true),
+            (Obstacle, "", "web", period("Off"), false),
+        ] {
+            let function = ("SlimFaas/Function".to_owned(), "true".to_owned());
+            let (spec, problems) = annotations::parse(&BTreeMap::from([function, annotation]));
+            assert!(problems.is_empty(), "{problems:?}");
+            let cause = RecordedCause {
+                kind,
+                subject: "web".to_owned(),
+                caller: String::new(),
+                example: request.to_owned(),
+            };
+
+            let found = remedy(&cause, &BTreeMap::from([(member, &spec)]));
+            assert_eq!(found.is_some(), has_remedy, "{request} {member} {spec:?}");
+        }
     }
 
     #[test]

@@ -29,7 +29,8 @@ pub struct SavingsReport {
 pub struct RemovedGroups {
     /// Their number.
     pub count: u64,
-    /// Requests of their stopped and frozen pods.
+    /// Requests of their stopped and frozen pods, and the real savings of the groups that have
+    /// changed to a dry run.
     pub released: ResourceHours,
 }
 

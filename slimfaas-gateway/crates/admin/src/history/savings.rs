@@ -191,12 +191,16 @@ impl History {
         let now = unix_secs();
         let mut groups = Vec::new();
         let mut existing = BTreeSet::new();
+        let mut now_dry = BTreeSet::new();
         for (id, members) in by_group(functions) {
             let mode = members[0].spec.run_mode;
             let key = key_of(&id, mode, orchestrator);
             let record = self.savings.lock().ledger.get(&id.namespace, key).cloned();
             let record = record.unwrap_or_else(|| GroupRecord::new(now));
             existing.insert(key);
+            if mode.is_dry() {
+                now_dry.insert(key_of(&id, RunMode::Real, orchestrator));
+            }
 
             let mut report = GroupReport {
                 name: id.name.to_string(),
@@ -216,11 +220,13 @@ impl History {
 
         let ledger = &self.savings.lock().ledger;
         let removed = match scope {
-            ReportScope::All => ledger.removed(|_, key| !existing.contains(&key), days, now),
+            ReportScope::All => {
+                ledger.removed(|_, key| !existing.contains(&key), &now_dry, days, now)
+            }
             ReportScope::Namespace(name) => {
                 let is_removed =
                     |namespace: &str, key| namespace == &**name && !existing.contains(&key);
-                ledger.removed(is_removed, days, now)
+                ledger.removed(is_removed, &now_dry, days, now)
             }
             // A namespace of the same name may have been another tenant's.
             ReportScope::Tenant(_) => RemovedGroups::default(),

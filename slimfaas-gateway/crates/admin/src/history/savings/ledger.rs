@@ -3,7 +3,7 @@
 //! Times are Unix seconds. The size of a record depends on its days, and not on its traffic.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use slimfaas_api::report::{DAYS_MAX, GroupReport, RemovedGroups, ResourceHours};
@@ -374,10 +374,12 @@ impl SavingsLedger {
     }
 
     /// Adds up the real savings in the last `days` of the records that `is_removed` selects by
-    /// their namespace and key.
+    /// their namespace and key. Those in `now_dry` are not counted as groups, since their groups
+    /// still exist as dry runs.
     pub(super) fn removed(
         &self,
         is_removed: impl Fn(&str, u64) -> bool,
+        now_dry: &BTreeSet<u64>,
         days: u64,
         now: u64,
     ) -> RemovedGroups {
@@ -389,7 +391,9 @@ impl SavingsLedger {
                 }
 
                 let mut days = record.last_days(days, now).peekable();
-                removed.count += u64::from(days.peek().is_some());
+                if days.peek().is_some() && !now_dry.contains(key) {
+                    removed.count += 1;
+                }
                 for day in days {
                     day.released.add_to(&mut removed.released);
                 }

@@ -162,6 +162,19 @@ async fn a_dry_run_counts_neither_in_metrics_nor_in_the_real_report() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_group_that_changes_to_a_dry_run_keeps_its_savings_and_is_not_deleted() {
+    let cluster = cluster();
+    run(&gateway(RunMode::Real, None), &cluster, 30).await;
+    let history = gateway(RunMode::Dry, None);
+    run(&history, &cluster, 1).await;
+
+    let report = history.report(&ReportScope::All, 30, &*cluster);
+
+    assert_eq!(report.removed.count, 0);
+    assert_eq!(report.removed.released.cpu_hours, 0.5);
+}
+
+#[tokio::test(start_paused = true)]
 async fn names_the_cause_and_its_remedy_but_no_other_namespace_to_a_tenant() {
     for (reason, cause, remedy) in [
         (

@@ -183,7 +183,7 @@ fn a_removed_group_keeps_its_real_savings_for_thirty_days() {
 
         ledger.forget_removed(|_namespace| true, now);
 
-        let removed = ledger.removed(|_namespace, _key| true, DAYS_MAX, now);
+        let removed = ledger.removed(|_namespace, _key| true, &BTreeSet::new(), DAYS_MAX, now);
         assert_eq!(removed.released.cpu_hours, expected_hours);
         assert_eq!(removed.count, u64::from(expected_hours > 0.0));
         assert!(ledger.to_row().len() < 100);

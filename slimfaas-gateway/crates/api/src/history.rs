@@ -104,7 +104,7 @@ pub enum HistoryKind {
     Replica,
     /// The image or the annotations changed.
     Template,
-    /// The queue was paused or resumed, or a request became a dead letter.
+    /// Retries were postponed, or a request became a dead letter.
     Queue,
     /// An event of a job.
     Job,

@@ -130,7 +130,6 @@ pub(super) struct FunctionRecord {
 /// Last observed state of the queue.
 #[derive(Clone, Copy, Default)]
 struct QueueObservation {
-    paused: bool,
     postponed: u64,
     dead: u64,
     /// Total number of requests that became dead letters.
@@ -370,15 +369,6 @@ impl FunctionRecord {
                 text,
                 current.dead_letters_total - before.dead_letters_total,
             );
-        }
-
-        if current.paused != before.paused {
-            let text = if current.paused {
-                "Queue paused"
-            } else {
-                "Queue resumed"
-            };
-            self.add(now, HistoryKind::Queue, text, None);
         }
 
         if current.postponed > 0 && before.postponed == 0 {
@@ -650,7 +640,6 @@ impl FunctionRecord {
 impl QueueObservation {
     fn of(queue: &FunctionQueue) -> Self {
         Self {
-            paused: queue.paused,
             postponed: queue.postponed,
             dead: queue.dead,
             dead_letters_total: queue.totals.died,

@@ -99,6 +99,21 @@ fn wants(replicas: u32, reason: Reason) -> Decision {
     }
 }
 
+/// The gateway that receives the operator's request records it.
+#[test]
+fn an_observed_pause_of_the_queue_adds_no_second_entry() {
+    let mut record = FunctionRecord::default();
+    for paused in [false, true, false] {
+        let queue = FunctionQueue {
+            paused,
+            ..FunctionQueue::default()
+        };
+        record.observe_queue(Some(&queue), 1000);
+    }
+
+    assert!(record.is_empty());
+}
+
 #[test]
 fn records_the_skipped_runs_of_a_suspension_once() {
     let mut fixture = Fixture::new();

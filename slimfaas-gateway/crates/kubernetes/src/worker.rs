@@ -843,7 +843,7 @@ impl KubeWorker {
         let conflicts = function.plan.conflicts.iter();
         conflicts
             .filter(|conflict| deserves_event(conflict))
-            .map(Conflict::to_problem)
+            .map(|conflict| conflict.to_problem_for(&function.spec))
             .collect()
     }
 

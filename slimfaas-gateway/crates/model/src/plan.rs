@@ -32,6 +32,7 @@ pub use self::traffic::{
     POD_NAMES_MAX, RoutePath, ServiceRoute, TrafficPath, WAKE_PORTS_MAX, WakePort,
 };
 use crate::problem::Problem;
+use crate::spec::FunctionSpec;
 
 /// How one function is reached, scaled and put to sleep.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -76,12 +77,12 @@ impl FunctionPlan {
         }
     }
 
-    /// Returns the conflicts that the status lists as problems.
-    pub fn problems(&self) -> impl Iterator<Item = Problem> {
+    /// Returns the conflicts that the status lists as problems of the function with this `spec`.
+    pub fn problems(&self, spec: &FunctionSpec) -> impl Iterator<Item = Problem> {
         self.conflicts
             .iter()
             .filter(|conflict| !conflict.has_own_status())
-            .map(Conflict::to_problem)
+            .map(move |conflict| conflict.to_problem_for(spec))
     }
 
     /// Returns whether the only effect of a conflict is that the function cannot sleep on demand.
@@ -120,5 +121,29 @@ impl FunctionPlan {
             Conflict::NeverFrozen(reason) => Some(*reason),
             _ => None,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_problem_of_a_member_names_its_group_annotation() {
+        for (group, conflict, expected) in [
+            (None, Conflict::HostPort, "SlimFaas/WakeOnService"),
+            (Some("shop"), Conflict::HostPort, "SlimFaas/Group"),
+            (Some("shop"), Conflict::MayBeCluster, "SlimFaas/SafeToStop"),
+        ] {
+            let spec = FunctionSpec {
+                group: group.map(Into::into),
+                ..FunctionSpec::default()
+            };
+            let mut plan = FunctionPlan::resolve(&PlanInput::standalone(&spec));
+            plan.conflicts = vec![conflict];
+
+            let problem = plan.problems(&spec).next().unwrap();
+            assert_eq!(problem.key, expected);
+        }
     }
 }

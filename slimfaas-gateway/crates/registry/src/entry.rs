@@ -344,7 +344,7 @@ impl Entry {
         }
 
         let mut problems = self.report.problems.to_vec();
-        problems.extend(plan.problems());
+        problems.extend(plan.problems(&self.report.spec));
         problems.extend_from_slice(&self.host_problems);
         problems.into()
     }

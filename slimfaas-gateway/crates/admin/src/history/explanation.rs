@@ -84,7 +84,7 @@ impl History {
         let mut has_obstacle = false;
         for entry in reasons.entries() {
             if let Some(conflict) = obstacle_behind(function, &entry.up.reason) {
-                problems.retain(|problem| *problem != conflict.to_problem());
+                problems.retain(|problem| *problem != conflict.to_problem_for(&function.spec));
                 // A group shows the obstacles that keep all its members up.
                 has_obstacle |=
                     function.spec.group.is_none() || entry.up.reason == Reason::HarmfulStop;

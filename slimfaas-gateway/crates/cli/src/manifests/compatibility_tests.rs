@@ -373,7 +373,9 @@ fn check_pair(a: Feature, b: Feature) {
     }
 
     let conflict = expected.map(|pair| pair.conflict);
-    let problem = conflict.as_ref().map(Conflict::to_problem);
+    let problem = conflict
+        .as_ref()
+        .map(|conflict| conflict.to_problem_for(&function.spec));
     assert_eq!(&*function.problems, problem.as_slice(), "{a:?} with {b:?}");
     manifests.check(conflict);
 }

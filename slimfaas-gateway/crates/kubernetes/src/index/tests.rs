@@ -876,7 +876,9 @@ fn with_private_function() -> Index {
 }
 
 fn plan_problems(index: &Index) -> Vec<Problem> {
-    index.plan(&id("fib")).unwrap().problems().collect()
+    let report = index.report(&id("fib")).unwrap();
+    let plan = index.plan(&id("fib")).unwrap();
+    plan.problems(&report.spec).collect()
 }
 
 #[test]

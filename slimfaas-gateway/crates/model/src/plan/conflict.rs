@@ -2,6 +2,9 @@
 
 use crate::function::FunctionId;
 use crate::problem::Problem;
+use crate::spec::FunctionSpec;
+
+const WAKE_ON_SERVICE: &str = "SlimFaas/WakeOnService";
 
 /// The remedies for a [`ClaimRisk`](super::ClaimRisk).
 pub const CLAIM_RISK_ADVICE: &str = "use a StatefulSet or a ReadWriteOncePod claim, or accept the \
@@ -186,7 +189,7 @@ impl Conflict {
             | Self::NoService
             | Self::NoEligibleService { .. }
             | Self::HostPort
-            | Self::WakingNeedsAgents => "SlimFaas/WakeOnService",
+            | Self::WakingNeedsAgents => WAKE_ON_SERVICE,
             Self::GroupUnreachable | Self::GroupNeedsServices => "SlimFaas/Group",
             Self::NoProxiedService { .. } => "SlimFaas/Service",
             Self::DemandBypassed => "SlimFaas/Scale",
@@ -215,6 +218,16 @@ impl Conflict {
             Some(PreventedStop::WhenIdle) | None => self.to_string(),
         };
         Problem::new(self.annotation(), message)
+    }
+
+    /// Like [`Self::to_problem`], but names `SlimFaas/Group` where that annotation implies the
+    /// feature for the function with this `spec`.
+    pub fn to_problem_for(&self, spec: &FunctionSpec) -> Problem {
+        let problem = self.to_problem();
+        if spec.group.is_some() && problem.key == WAKE_ON_SERVICE {
+            return Problem::new("SlimFaas/Group", problem.message);
+        }
+        problem
     }
 
     /// Returns the stops that the conflict prevents, if it prevents any.

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 
+use http::Uri;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind};
 use serde_json::Value;
 use slimfaas_model::function::FunctionId;
@@ -69,19 +70,43 @@ impl ExtensionKind {
         ApiResource::from_gvk_with_plural(&kind, self.plural())
     }
 
-    /// Returns the fields of an object that may refer to a Service.
-    fn service_references(self, object: &Value) -> Vec<&Value> {
+    /// Returns the parts of an object that may have the field `service` or `url`.
+    fn client_configs(self, object: &Value) -> Vec<&Value> {
         let spec = &object["spec"];
         match self {
             Self::MutatingWebhooks | Self::ValidatingWebhooks => {
                 let webhooks = object["webhooks"].as_array().into_iter().flatten();
-                webhooks
-                    .map(|webhook| &webhook["clientConfig"]["service"])
-                    .collect()
+                webhooks.map(|webhook| &webhook["clientConfig"]).collect()
             }
-            Self::CustomResource => vec![&spec["conversion"]["webhook"]["clientConfig"]["service"]],
-            Self::ApiService => vec![&spec["service"]],
+            Self::CustomResource => vec![&spec["conversion"]["webhook"]["clientConfig"]],
+            Self::ApiService => vec![spec],
         }
+    }
+}
+
+/// Returns the Service that a client configuration names, by reference or in its URL.
+fn called_service(config: &Value) -> Option<FunctionId> {
+    if let Some(url) = config["url"].as_str() {
+        return service_in_url(url);
+    }
+
+    let namespace = config["service"]["namespace"].as_str()?;
+    let name = config["service"]["name"].as_str()?;
+    Some(FunctionId::new(namespace, name))
+}
+
+/// Returns the Service of a URL whose host has the labels `NAME.NAMESPACE.svc`. The name of a pod
+/// may precede them, and any cluster domain may follow.
+fn service_in_url(url: &str) -> Option<FunctionId> {
+    let url: Uri = url.parse().ok()?;
+    let host = url.host()?.to_ascii_lowercase();
+    let labels: Vec<&str> = host.split('.').collect();
+
+    match labels[..] {
+        [name, namespace, "svc", ..] | [_, name, namespace, "svc", ..] => {
+            Some(FunctionId::new(namespace, name))
+        }
+        _ => None,
     }
 }
 
@@ -99,14 +124,8 @@ pub struct ExtensionFacts {
 impl ExtensionFacts {
     /// Extracts the facts, or returns `None` if the object refers to no Service.
     pub fn of(kind: ExtensionKind, object: DynamicObject) -> Option<Self> {
-        let mut services = BTreeSet::new();
-        for service in kind.service_references(&object.data) {
-            if let Some(namespace) = service["namespace"].as_str()
-                && let Some(name) = service["name"].as_str()
-            {
-                services.insert(FunctionId::new(namespace, name));
-            }
-        }
+        let configs = kind.client_configs(&object.data).into_iter();
+        let services: BTreeSet<FunctionId> = configs.filter_map(called_service).collect();
         if services.is_empty() {
             return None;
         }
@@ -146,5 +165,31 @@ mod tests {
 
         // The schemas of many operators exceed the bounds.
         assert!(ExtensionFacts::of(ExtensionKind::CustomResource, outlined(&object)).is_some());
+    }
+
+    #[test]
+    fn finds_the_service_in_the_url_of_a_webhook() {
+        for (url, is_found) in [
+            ("https://policy.shop.svc", true),
+            ("https://policy.shop.svc:8443/validate", true),
+            ("https://Policy.shop.svc.cluster.local./", true),
+            ("https://policy-0.policy.shop.svc/", true),
+            ("https://policy.shop.example/a.b.svc", false),
+            ("https://shop.svc", false),
+            ("not a URL", false),
+        ] {
+            let object = json!({
+                "metadata": {"uid": "1", "name": "one"},
+                "webhooks": [{"clientConfig": {"url": url}}],
+            });
+
+            let facts = ExtensionFacts::of(ExtensionKind::ValidatingWebhooks, decoded(&object));
+            let expected = BTreeSet::from([FunctionId::new("shop", "policy")]);
+            assert_eq!(
+                facts.map(|facts| facts.services),
+                is_found.then_some(expected),
+                "{url}"
+            );
+        }
     }
 }

@@ -14,7 +14,6 @@ use slimfaas_kube_objects::pod_spec::data;
 use slimfaas_kube_objects::services::ServiceFacts;
 use slimfaas_kube_objects::workload::Workload;
 use slimfaas_kubernetes::offline::{OfflineIndex, PlanEnvironment, WakeRemedy, job_problems};
-use slimfaas_model::access::path::PathPrefix;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::plan::{
     AgentSupport, Conflict, DataLoss, PodData, ScaleToZero, ServiceSupport, TargetPort,
@@ -201,19 +200,6 @@ impl<'a> SimulatedGateway<'a> {
                 if *dependent == id {
                     findings.push(self.inventory.dangling_reference(object, problem));
                 }
-            }
-
-            if function
-                .spec
-                .web
-                .monitors
-                .paths
-                .contains(&PathPrefix::new("/"))
-            {
-                let message = "SlimFaas/NoWake: Path:/ covers all paths, so no GET wakes it or \
-                               keeps it awake; for a monitor of the home page, use \
-                               `Monitor:/ USER-AGENT`";
-                findings.push(Finding::warning(object, message));
             }
 
             self.examine_configuration(object, &id, findings);

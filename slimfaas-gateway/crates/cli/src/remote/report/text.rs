@@ -87,7 +87,9 @@ fn summary(report: &ReportOutput) -> String {
         }
     }
 
-    if has_real || deleted > 0 {
+    // A group that has changed to a dry run keeps its real savings, and is not deleted.
+    let past = &totals.released.hours;
+    if has_real || deleted > 0 || past.cpu_hours + past.memory_gib_hours > 0.0 {
         wrap(&describe_past(&totals.released, deleted), "", &mut text);
     }
     if text.is_empty() {

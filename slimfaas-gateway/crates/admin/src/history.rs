@@ -257,7 +257,6 @@ impl ScaleObserver for History {
 
     fn explained(&self, decisions: &[(Arc<Function>, Decision)], is_leader: bool) {
         let pass = ScalerPass {
-            at: clock::now(),
             unix_ms: clock::unix_millis(),
             is_leader,
         };

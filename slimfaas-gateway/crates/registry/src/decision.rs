@@ -31,10 +31,8 @@ pub struct Decision {
     /// A call to the function or to a dependent would change this decision or those for its
     /// dependencies.
     pub awaits_call: bool,
-    /// Time for which the function stays needed without further calls; `None`: it is not needed.
-    pub needed_for: Option<Duration>,
-    /// Time for which unneeded replicas are kept frozen.
-    pub frozen_for: Option<Duration>,
+    /// A use or a delay calls for the replicas, as opposed to a minimum or a freeze.
+    pub is_needed: bool,
     /// Permission to freeze the function's pods.
     pub may_freeze: MayFreeze,
     /// A replica can be spared for the replacement of a pod without its requests.
@@ -108,8 +106,8 @@ impl Decision {
             let is_needed = reasons.any(|up| up.effect == ReasonEffect::Start);
             return !is_needed && (!self.wants_replicas() || self.reason.is_finishing());
         };
-        match &group.kept_up_by {
-            Some(member) => member.reason.is_finishing(),
+        match &group.reason {
+            Some(reason) => reason.is_finishing(),
             None => matches!(group.phase, GroupPhase::Stopping | GroupPhase::Asleep),
         }
     }
@@ -151,19 +149,10 @@ impl RequestHold {
 pub struct GroupDecision {
     /// The state of the group as a whole.
     pub phase: GroupPhase,
-    /// The member that keeps the group up for longest.
-    pub kept_up_by: Option<MemberReason>,
+    /// The strongest reason of any member, if the group is up.
+    pub reason: Option<Reason>,
     /// The members that are yet to become routable during a start, or to stop during a stop.
     pub awaited: Vec<FunctionId>,
-}
-
-/// A member, with the reason that it has of its own to be up.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MemberReason {
-    /// The member.
-    pub member: FunctionId,
-    /// The reason, which never refers to another member.
-    pub reason: Reason,
 }
 
 /// One entry in the list of reasons for which a workload is up. Without any, it sleeps.

@@ -295,12 +295,10 @@ impl ReplicaChanges {
         role: ScalerRole,
         now: Tick,
     ) {
-        let is_needed = decision.needed_for.is_some();
-
         self.intent.role = role;
         if decision.replicas > current_replicas {
             self.intent.up = true;
-            self.intent.was_needed |= is_needed;
+            self.intent.was_needed |= decision.is_needed;
         } else if decision.replicas < current_replicas {
             self.intent.down = true;
         }
@@ -308,7 +306,7 @@ impl ReplicaChanges {
         // A member waits only once in each wake of its group. The wait keeps the group needed, so
         // two blocked members would otherwise renew each other's for ever.
         let has_expired = self.pending_wake(now).is_none();
-        if has_expired && (decision.group.is_none() || !is_needed) {
+        if has_expired && (decision.group.is_none() || !decision.is_needed) {
             self.wake_deadline = None;
         }
 
@@ -316,7 +314,7 @@ impl ReplicaChanges {
         // for the old pods, or for its turn.
         let blocker = decision.reason.blocker();
         let awaits_dependency = blocker.is_some_and(|blocker| blocker.kind != BlockerKind::Unknown);
-        let is_wake = is_needed && current_replicas == 0;
+        let is_wake = decision.is_needed && current_replicas == 0;
         let is_postponed = awaits_dependency
             || matches!(
                 decision.reason,

@@ -194,19 +194,14 @@ pub(crate) fn decide(input: &ScaleInput<'_>) -> Decision {
     // The decision is revised at the next call or at a deadline.
     let awaits_call = must_notice_call(input, need.as_ref(), &target, may_freeze);
     let next = next_recheck(input, &target, may_freeze);
-    let grace_left = input.grace.map_or(Duration::ZERO, |grace| grace.left);
-    let (needed_for, frozen_for) = match target.reason {
-        Reason::Frozen => (None, target.lasts),
-        _ => (target.lasts.map(|lasts| lasts.max(grace_left)), None),
-    };
+    let is_needed = target.lasts.is_some() && target.reason != Reason::Frozen;
 
     let decision = Decision {
         replicas: target.replicas,
         reason: target.reason,
         next,
         awaits_call,
-        needed_for,
-        frozen_for,
+        is_needed,
         may_freeze,
         has_surge,
         idle_timeout: input.idle_timeout(),

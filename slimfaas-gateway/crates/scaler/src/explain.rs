@@ -118,9 +118,8 @@ pub struct ExplainInput<'a> {
     pub rollout: Rollout,
     /// The effect of a request while the function sleeps.
     pub wake: NextWake,
-    /// The scaler's last decision, and its age. `None`: this orchestrator does not scale, or the
-    /// function is new.
-    pub decision: Option<(&'a Decision, Duration)>,
+    /// The scaler's last decision. `None`: this orchestrator does not scale, or the function is new.
+    pub decision: Option<&'a Decision>,
     /// Time since the replicas last changed between none, starting and ready.
     pub unchanged_for: Option<Duration>,
     /// The error with which the orchestrator refuses to scale the function.
@@ -273,7 +272,7 @@ impl ExplainInput<'_> {
             return Some(Alert::new(failure.concern(), text));
         }
 
-        if let Some((decision, _)) = self.decision
+        if let Some(decision) = self.decision
             && let Some(conflict) = &decision.conflict
         {
             let text = describe_conflict(conflict);
@@ -366,11 +365,11 @@ impl ExplainInput<'_> {
 
     fn ability(&self) -> SleepAbility {
         self.decision
-            .map_or(SleepAbility::OnDemand, |(decision, _)| decision.ability)
+            .map_or(SleepAbility::OnDemand, |decision| decision.ability)
     }
 
     fn reason(&self) -> Option<&Reason> {
-        self.decision.map(|(decision, _)| &decision.reason)
+        self.decision.map(|decision| &decision.reason)
     }
 
     /// Returns a suffix such as ` because it was called`, or nothing without a decision.
@@ -392,7 +391,7 @@ impl ExplainInput<'_> {
 
     /// Describes a scale-up that has not been requested yet.
     fn before_scale_up(&self) -> Option<String> {
-        let (decision, _) = self.decision?;
+        let decision = self.decision?;
         let requested = self.replicas_requested;
         let wanted = decision.replicas;
 
@@ -465,7 +464,7 @@ impl ExplainInput<'_> {
     }
 
     fn describe_dry_run(&self) -> Option<String> {
-        let (decision, _) = self.decision?;
+        let decision = self.decision?;
         let planned = decision.dry_run.as_ref()?;
         let cause = because(&planned.reason, self.spec);
 
@@ -487,13 +486,13 @@ impl ExplainInput<'_> {
     }
 
     fn calendar_text(&self) -> Option<String> {
-        let (decision, _) = self.decision?;
+        let decision = self.decision?;
         describe_calendar(decision.calendar, self.name, self.now)
     }
 
     fn is_kept_awake(&self) -> bool {
         self.decision
-            .is_some_and(|(decision, _)| decision.calendar.mode.keeps_awake())
+            .is_some_and(|decision| decision.calendar.mode.keeps_awake())
     }
 
     fn awake_by_use(&self) -> String {
@@ -502,7 +501,7 @@ impl ExplainInput<'_> {
         {
             return reasons.text.clone();
         }
-        let Some((decision, _)) = self.decision else {
+        let Some(decision) = self.decision else {
             return "Up. This gateway does not scale it.".to_owned();
         };
         if decision.may_freeze == MayFreeze::Yes && !self.has_obstacle {
@@ -520,13 +519,10 @@ impl ExplainInput<'_> {
 
     fn frozen_text(&self) -> String {
         let begin = "Frozen with its memory. Answers the next request within milliseconds.";
-        if let Some((decision, age)) = self.decision
-            && let Some(frozen_for) = decision.frozen_for
-        {
-            let left = span(frozen_for.saturating_sub(age));
-            return format!("{begin} Stops in {left} unless called.");
+        match self.reasons.as_ref().and_then(|reasons| reasons.stops_in) {
+            Some(left) => format!("{begin} Stops in {} unless called.", span(left)),
+            None => begin.to_owned(),
         }
-        begin.to_owned()
     }
 
     /// Explains why the pods will not be frozen although freezing is enabled.
@@ -563,7 +559,7 @@ impl ExplainInput<'_> {
 
     /// Time until the function sleeps unless it is called; `None`: it sleeps, or never does.
     fn sleeps_in(&self, state: FunctionState) -> Option<Duration> {
-        let (decision, _) = self.decision?;
+        let decision = self.decision?;
         if state != FunctionState::Awake || decision.dry_run.is_some() {
             return None;
         }
@@ -571,7 +567,7 @@ impl ExplainInput<'_> {
     }
 
     fn and_start(&self) -> String {
-        let Some((decision, _)) = self.decision else {
+        let Some(decision) = self.decision else {
             return String::new();
         };
         let start = describe_start(decision.calendar.mode, decision.ability, self.name);

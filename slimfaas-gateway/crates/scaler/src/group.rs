@@ -17,7 +17,7 @@ use slimfaas_model::scaling::group::GroupPhase;
 use slimfaas_model::spec::Dependency;
 use slimfaas_platform::clock::Tick;
 use slimfaas_registry::decision::{
-    Blocker, BlockerKind, GroupDecision, MemberReason, ReasonEffect, RequestHold, UpReason,
+    Blocker, BlockerKind, GroupDecision, ReasonEffect, RequestHold, UpReason,
 };
 
 pub(crate) use self::stop_order::{MemberCallers, StopStage};
@@ -259,13 +259,9 @@ fn describe_start(awaited: Vec<FunctionId>, strongest: Option<StrongestReason>) 
     } else {
         GroupPhase::Starting
     };
-    let kept_up_by = strongest.map(|StrongestReason { member, cause }| MemberReason {
-        member,
-        reason: cause.reason,
-    });
     GroupDecision {
         phase,
-        kept_up_by,
+        reason: strongest.map(|strongest| strongest.cause.reason),
         awaited,
     }
 }
@@ -306,26 +302,24 @@ fn describe_stop(
     });
     let is_stop_delayed = awaits_work && !stays_up_after_work(members);
 
-    let mut kept_up_by = None;
+    let has_scheduled_minimum = members
+        .iter()
+        .any(|member| member.input.keep_up.setting == Some(KeepUpSetting::ScheduledMinimum));
+
+    let mut reason = None;
     let phase = if is_stop_delayed || !awaited.is_empty() {
         GroupPhase::Stopping
     } else if !all_stay_up(decisions) {
         GroupPhase::Asleep
-    } else if let Some(scheduled) = members
-        .iter()
-        .find(|member| member.input.keep_up.setting == Some(KeepUpSetting::ScheduledMinimum))
-    {
-        kept_up_by = Some(MemberReason {
-            member: scheduled.id.clone(),
-            reason: Reason::KeptUp(KeepUpSetting::ScheduledMinimum),
-        });
+    } else if has_scheduled_minimum {
+        reason = Some(Reason::KeptUp(KeepUpSetting::ScheduledMinimum));
         GroupPhase::Awake
     } else {
         GroupPhase::Idle
     };
     GroupDecision {
         phase,
-        kept_up_by,
+        reason,
         awaited,
     }
 }

@@ -75,7 +75,6 @@ impl History {
 
     /// Explains a function's number of replicas from its live counters and its recorded history.
     fn explain_scaling(&self, function: &Function, detail: ReasonDetail) -> Explanation {
-        let now = clock::now();
         let calls = function.live.calls.total();
         let reasons = ReasonList::of_function(function, reading_time());
 
@@ -126,7 +125,7 @@ impl History {
 
         let records = self.records.lock();
         if let Some(record) = records.functions.get(&function.id) {
-            record.add_facts(&mut input, now);
+            record.add_facts(&mut input);
         }
         // The sleep may have begun before this gateway started.
         input.unchanged_for = input.unchanged_for.or(function.asleep_for(input.now));
@@ -140,7 +139,7 @@ impl History {
         let requested = function.replicas_requested;
         let is_scaling = input
             .decision
-            .is_some_and(|(decision, _)| decision.replicas != requested);
+            .is_some_and(|decision| decision.replicas != requested);
         let missing_leader = records.expired_lease.as_deref().map(describe_expired_lease);
         if is_scaling && requested > 0 {
             input.refused = input.refused.or(missing_leader.as_deref());

@@ -593,7 +593,7 @@ mod tests {
 
         let group = GroupDecision {
             phase,
-            kept_up_by: None,
+            reason: None,
             awaited: awaited.iter().copied().map(id).collect(),
         };
         let members = registry.view().find_group("shop").unwrap();
@@ -765,7 +765,7 @@ mod tests {
         members[0].live.publish_decision(Decision {
             group: Some(Arc::new(GroupDecision {
                 phase: GroupPhase::Idle,
-                kept_up_by: None,
+                reason: None,
                 awaited: Default::default(),
             })),
             reasons: vec![UpReason {

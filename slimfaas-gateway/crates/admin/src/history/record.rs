@@ -10,7 +10,6 @@ use slimfaas_model::failure::{FailureSeverity, StartFailure};
 use slimfaas_model::scaling::workload::Rollout;
 use slimfaas_model::spec::FunctionSpec;
 use slimfaas_orchestrator::ScaleError;
-use slimfaas_platform::clock::Instant;
 use slimfaas_registry::pod::PodState;
 use slimfaas_registry::view::Function;
 use slimfaas_scaler::decide::{Decision, Reason};
@@ -90,8 +89,6 @@ impl From<ReplicaStep> for (u32, u16, u16, bool) {
 /// The circumstances of one pass of the scaler.
 #[derive(Clone, Copy)]
 pub(super) struct ScalerPass {
-    pub(super) at: Instant,
-    /// The same instant on the wall clock.
     pub(super) unix_ms: u64,
     /// Whether this gateway is the scaling leader.
     pub(super) is_leader: bool,
@@ -144,7 +141,6 @@ pub(super) struct ScalerObservation {
     image: Option<Arc<str>>,
     spec: Arc<FunctionSpec>,
     pub(super) decision: Decision,
-    decided_at: Instant,
     pub(super) refusal: Option<ScaleRefusal>,
     /// Whether a requested replica is missing, or a pod is not ready.
     lacks_replicas: bool,
@@ -230,7 +226,7 @@ impl FunctionRecord {
     }
 
     /// Adds what the history knows to the input of an explanation.
-    pub(super) fn add_facts<'a>(&'a self, input: &mut ExplainInput<'a>, now: Instant) {
+    pub(super) fn add_facts<'a>(&'a self, input: &mut ExplainInput<'a>) {
         if let Some(since) = self.unchanged_since() {
             input.unchanged_for = Some(Duration::from_millis(input.now.saturating_sub(since)));
         }
@@ -240,8 +236,7 @@ impl FunctionRecord {
         let Some(last) = &self.observation else {
             return;
         };
-        let age = now.saturating_duration_since(last.decided_at);
-        input.decision = Some((&last.decision, age));
+        input.decision = Some(&last.decision);
         input.refused = last.refusal.as_ref().map(|refusal| &*refusal.message);
         input.failure = last.failure.as_ref().map(|failure| failure.at(input.now));
     }
@@ -249,7 +244,7 @@ impl FunctionRecord {
     /// Records the changes since the previous observation.
     pub(super) fn observe(&mut self, function: &Function, decision: &Decision, pass: ScalerPass) {
         let now = pass.unix_ms;
-        let mut current = ScalerObservation::new(function, decision, pass.at);
+        let mut current = ScalerObservation::new(function, decision);
         self.import_waking_request(function);
 
         if let Some(before) = self.observation.take() {
@@ -648,7 +643,7 @@ impl QueueObservation {
 }
 
 impl ScalerObservation {
-    fn new(function: &Function, decision: &Decision, decided_at: Instant) -> Self {
+    fn new(function: &Function, decision: &Decision) -> Self {
         let requested = function.replicas_requested;
         let ready = function.replicas_up();
         let is_starting = function
@@ -662,7 +657,6 @@ impl ScalerObservation {
             image: function.image.clone(),
             spec: Arc::clone(&function.spec),
             decision: decision.clone(),
-            decided_at,
             refusal: None,
             is_serving: function.is_serving,
             rollout: function.workload.rollout,
@@ -750,7 +744,7 @@ impl ScalerObservation {
 
         // Another gateway may have woken the function a moment before this one decided to.
         let next = &current.decision;
-        let is_in_demand = next.needed_for.is_some() && next.reason != Reason::RecentStart;
+        let is_in_demand = next.is_needed && next.reason != Reason::RecentStart;
         if self.requested == 0 && next.replicas == current.requested && is_in_demand {
             return Some(&next.reason);
         }

@@ -148,18 +148,6 @@ impl Callers {
             .chain(self.others.read(CallSource::Others))
             .collect()
     }
-
-    /// Returns the workload that called at this tick, if it was the last caller.
-    pub fn caller_at(&self, tick: Tick) -> Option<FunctionId> {
-        if self.outside.last() >= tick {
-            return None;
-        }
-        let workloads = self.workloads.lock();
-        workloads
-            .iter()
-            .find(|(_, counts)| counts.last() == tick)
-            .map(|(caller, _)| caller.clone())
-    }
 }
 
 impl Drop for Callers {
@@ -201,15 +189,6 @@ mod tests {
             },
         ];
         assert_eq!(callers.read(), expected);
-        assert_eq!(callers.caller_at(Tick(9)), Some(id(1)));
-        assert_eq!(callers.caller_at(Tick(8)), None);
-
-        callers.outside.count(200, Tick(9));
-        assert_eq!(
-            callers.caller_at(Tick(9)),
-            None,
-            "either may have been the last"
-        );
     }
 
     #[test]

@@ -702,8 +702,8 @@ fn frozen_replicas_stay_for_their_time() {
     // As many replicas stay as a call would start.
     check_freeze(&three.called(300), 1, Reason::Frozen, MayFreeze::Yes);
     let unused = decide(&three.called(300));
-    assert_eq!(unused.needed_for, None);
-    assert_eq!(unused.frozen_for, Some(secs(3600)));
+    assert!(!unused.is_needed);
+    assert_eq!(three.called(300).time_frozen(), Some(secs(3600)));
     assert!(unused.awaits_call);
 
     let mut one = freezable().requested(1);
@@ -743,7 +743,7 @@ fn replicas_of_the_minimum_may_be_frozen_without_a_limit() {
         Reason::KeptUp(KeepUpSetting::Minimum),
         MayFreeze::Yes,
     );
-    assert_eq!(decide(&input).frozen_for, None);
+    assert_eq!(input.time_frozen(), None);
 }
 
 #[test]

@@ -19,10 +19,6 @@ use slimfaas_registry::view::Function;
 use super::{at_most, demanded, exactly, sentence, span};
 use crate::reasons::{Uses, remaining};
 
-/// Maximum difference between the times that two gateways assign to one direct connection. Each
-/// dates it by the agent's report, and tells its peers.
-const REPORT_SKEW: Duration = Duration::from_secs(1);
-
 /// The request in the example of a wake without a call, as by `slimfaas wake`.
 pub const WAKE_UP: &str = "a wake-up";
 
@@ -172,6 +168,8 @@ pub struct ReasonSummary {
     pub cause: Option<String>,
     /// Time until the last reason ends, unless a call comes first.
     pub sleeps_in: Option<Duration>,
+    /// Time until frozen pods are stopped, unless a call comes first.
+    pub stops_in: Option<Duration>,
     /// Clients use it at this moment.
     pub has_traffic: bool,
 }
@@ -264,6 +262,7 @@ impl<'a> ReasonList<'a> {
             text,
             cause,
             sleeps_in,
+            stops_in: self.time_frozen(),
             has_traffic: first.up.term == ReasonTerm::InUse && first.up.reason.is_traffic(),
         })
     }
@@ -298,6 +297,13 @@ impl<'a> ReasonList<'a> {
 
         // The grace period of a start includes its deadline, until the next decision.
         longest.map(|left| left.min(decision.idle_timeout))
+    }
+
+    fn time_frozen(&self) -> Option<Duration> {
+        self.deciding().find_map(|entry| match entry.up.term {
+            ReasonTerm::Left(left) if entry.up.reason == Reason::Frozen => Some(left),
+            _ => None,
+        })
     }
 
     fn describe_lasting(&self, decision: &Decision) -> String {
@@ -478,10 +484,11 @@ impl ListedReason<'_> {
     }
 
     fn describe_last_call(&self, detail: ReasonDetail) -> String {
-        let example = present_example(self.function, self.now);
+        let (request, caller) = present_example(self.function, self.now)
+            .map(|example| (example.request, example.caller))
+            .unwrap_or_default();
         let mut text = format!("Last request {} ago", span(self.up.age.unwrap_or_default()));
 
-        let request = example.as_ref().map_or("", |example| &example.request);
         let has_request = detail == ReasonDetail::Requests && !request.is_empty();
         if has_request {
             text += &format!(": {request}");
@@ -490,7 +497,7 @@ impl ListedReason<'_> {
             let comma = if has_request { "" } else { "," };
             text += &format!("{comma} to {}", self.name());
         }
-        if let Some(caller) = last_caller(self.function) {
+        if !caller.is_empty() {
             text += &format!(", by {caller}");
         }
         text + "."
@@ -557,21 +564,6 @@ fn count_traffic(function: &Function, now: Tick) -> (&'static str, String) {
         amount += &format!(", from {}", usage.direct.callers.join(", "));
     }
     ("in use", amount)
-}
-
-/// Returns who made the last call of a function, if this gateway knows it.
-fn last_caller(function: &Function) -> Option<String> {
-    let at = function.live.calls.total().last_call;
-    if let Some(caller) = function.live.stats.callers.caller_at(at) {
-        return Some(caller.to_string());
-    }
-
-    let last_connection = function.live.direct.last_use()?;
-    if last_connection.until(at) >= REPORT_SKEW {
-        return None;
-    }
-    let caller = function.direct_connections().callers.into_iter().next()?;
-    Some(format!("{caller}, on a direct connection"))
 }
 
 /// Guesses from a caller's `namespace/name` whether it is a gateway or a waypoint of Istio.

@@ -30,7 +30,7 @@ pub fn summarize(input: &ExplainInput<'_>) -> Explanation {
 impl ExplainInput<'_> {
     fn lasting_state(&self) -> String {
         let (state, text) = self.normal_state();
-        let Some((decision, _)) = self.decision else {
+        let Some(decision) = self.decision else {
             return format!("{state}.");
         };
         let calendar = CalendarState {

@@ -16,11 +16,10 @@ fn secs(secs: u64) -> Duration {
     Duration::from_secs(secs)
 }
 
-fn decision(replicas: u32, reason: Reason, needed_for: Option<u64>) -> Decision {
+fn decision(replicas: u32, reason: Reason) -> Decision {
     Decision {
         replicas,
         reason,
-        needed_for: needed_for.map(secs),
         idle_timeout: secs(300),
         ..Decision::default()
     }
@@ -29,7 +28,7 @@ fn decision(replicas: u32, reason: Reason, needed_for: Option<u64>) -> Decision 
 fn blocked(name: &str, kind: BlockerKind) -> Decision {
     let dependency = Dependency::Workload(name.to_owned());
     let blocker = Blocker { dependency, kind };
-    decision(0, Reason::BlockedByDependency(blocker), None)
+    decision(0, Reason::BlockedByDependency(blocker))
 }
 
 /// Returns a function that has had these replicas for 14 minutes, just after `decision`.
@@ -41,7 +40,7 @@ fn function(requested: u32, ready: u32, decision: &Decision) -> ExplainInput<'_>
         problems: &[],
         replicas_requested: requested,
         replicas_ready: ready,
-        decision: Some((decision, secs(0))),
+        decision: Some(decision),
         unchanged_for: Some(secs(14 * 60)),
         refused: None,
         is_draining: false,
@@ -76,7 +75,7 @@ fn reasons(text: &str) -> Option<ReasonSummary> {
 
 #[test]
 fn says_why_it_sleeps() {
-    let idle = decision(0, Reason::Idle, None);
+    let idle = decision(0, Reason::Idle);
     let mut input = function(0, 0, &idle);
     let text = "Asleep for 14 min. Wakes on the next request.";
     check(&input, Asleep, text);
@@ -95,7 +94,7 @@ fn says_why_it_sleeps() {
         ability: SleepAbility::Scheduled,
         ..idle.clone()
     };
-    input.decision = Some((&by_hand, secs(0)));
+    input.decision = Some(&by_hand);
     assert!(!explain(&input).text.contains("request"));
 
     let mut found = function(0, 0, &idle);
@@ -111,12 +110,12 @@ fn says_why_it_sleeps() {
 
 #[test]
 fn says_why_it_is_up_without_a_reason_of_its_own() {
-    let idle = decision(0, Reason::Idle, None);
+    let idle = decision(0, Reason::Idle);
     let text = "Not needed any more; stops as soon as all gateways agree.";
     check(&function(1, 1, &idle), Awake, text);
 
     let web = FunctionId::new("shop", "web");
-    let member = decision(1, Reason::MemberUp(web), Some(5));
+    let member = decision(1, Reason::MemberUp(web));
     let text = "Up because web keeps its group awake.";
     check(&function(1, 1, &member), Awake, text);
 
@@ -127,7 +126,7 @@ fn says_why_it_is_up_without_a_reason_of_its_own() {
 
 #[test]
 fn an_obstacle_needs_attention_and_is_named_once() {
-    let obstacle = decision(1, Reason::ServiceObstacle, None);
+    let obstacle = decision(1, Reason::ServiceObstacle);
     let text = "It cannot sleep when idle: a policy blocks the gateways.";
     let mut input = function(1, 1, &obstacle);
     input.reasons = reasons(text);
@@ -138,7 +137,7 @@ fn an_obstacle_needs_attention_and_is_named_once() {
 
 #[test]
 fn says_what_a_start_waits_for() {
-    let wake = decision(1, Reason::WaitingRequests, Some(300));
+    let wake = decision(1, Reason::WaitingRequests);
     let mut asleep = function(0, 0, &wake);
     asleep.waiting = 1;
     let text = "About to start because a request waits for it.";
@@ -171,7 +170,7 @@ fn says_what_a_start_waits_for() {
     let text = "Waits for a dependency: catalog-db is paused. 2 requests wait.";
     check(&failing(&waiting, &paused, 1), Starting, text);
 
-    let unschedulable = decision(2, Reason::Unschedulable, None);
+    let unschedulable = decision(2, Reason::Unschedulable);
     let text = "Waits for a node with room for a new pod.";
     check(&function(2, 1, &unschedulable), Starting, text);
 }
@@ -186,7 +185,7 @@ fn failing<'a>(input: &ExplainInput<'a>, cause: &'a StartFailure, age: u64) -> E
 
 #[test]
 fn a_failed_start_needs_attention_after_a_while() {
-    let wake = decision(1, Reason::WaitingRequests, Some(300));
+    let wake = decision(1, Reason::WaitingRequests);
     let starting = function(1, 0, &wake);
 
     let broken = StartFailure::new(FailureSeverity::Broken, "ErrImagePull", "not found");
@@ -212,7 +211,7 @@ fn a_failed_start_needs_attention_after_a_while() {
 
 #[test]
 fn a_new_node_needs_attention_only_when_it_is_overdue() {
-    let wake = decision(1, Reason::WaitingRequests, Some(300));
+    let wake = decision(1, Reason::WaitingRequests);
     let starting = function(1, 0, &wake);
     let node = StartFailure::new(FailureSeverity::AwaitsNode, "Nominated", "a machine");
 
@@ -224,7 +223,7 @@ fn a_new_node_needs_attention_only_when_it_is_overdue() {
 
 #[test]
 fn says_that_a_scheduled_start_awaits_its_turn() {
-    let postponed = decision(0, Reason::AwaitsTurn, Some(300));
+    let postponed = decision(0, Reason::AwaitsTurn);
     let text = "Awaits its turn, since schedules start a few workloads at a time.";
     check(&function(0, 0, &postponed), Starting, text);
 }
@@ -238,7 +237,7 @@ fn says_what_is_wrong_and_what_to_check() {
                 SlimFaas/DependsOn. 1 request waits.";
     check(&waiting, Attention, text);
 
-    let wake = decision(1, Reason::WaitingRequests, Some(300));
+    let wake = decision(1, Reason::WaitingRequests);
     let mut refused = function(0, 0, &wake);
     refused.refused = Some("deployments.apps is forbidden");
     let text = "Cannot be scaled: deployments.apps is forbidden.";
@@ -247,7 +246,7 @@ fn says_what_is_wrong_and_what_to_check() {
 
 #[test]
 fn required_action_comes_first() {
-    let idle = decision(0, Reason::Idle, None);
+    let idle = decision(0, Reason::Idle);
     let asleep = "Asleep for 14 min. Wakes on the next request.";
     let annotation = [Problem::new(
         "SlimFaas/ReplicasMin",
@@ -280,9 +279,8 @@ fn required_action_comes_first() {
 
 #[test]
 fn times_are_those_of_the_state() {
-    let decision = decision(1, Reason::Call, Some(300));
+    let decision = decision(1, Reason::Call);
     let mut input = function(1, 1, &decision);
-    input.decision = Some((&decision, secs(100)));
     input.unchanged_for = Some(secs(40));
     input.reasons = Some(ReasonSummary {
         sleeps_in: Some(secs(240)),
@@ -353,9 +351,8 @@ fn demand_is_explained_by_what_was_measured() {
 #[test]
 fn says_that_it_is_frozen_or_why_not() {
     let frozen = Decision {
-        frozen_for: Some(secs(7300)),
         may_freeze: MayFreeze::Yes,
-        ..decision(1, Reason::Frozen, None)
+        ..decision(1, Reason::Frozen)
     };
     let mut idle = function(1, 1, &frozen);
     idle.frozen = Some(FrozenPods::default());
@@ -366,11 +363,15 @@ fn says_that_it_is_frozen_or_why_not() {
         frozen: 1,
         ..FrozenPods::default()
     });
+    idle.reasons = Some(ReasonSummary {
+        stops_in: Some(secs(7300)),
+        ..ReasonSummary::default()
+    });
     let text = "Frozen with its memory. Answers the next request within milliseconds. Stops in 2 h \
                 unless called.";
     check(&idle, Asleep, text);
 
-    let call = decision(1, Reason::Call, Some(300));
+    let call = decision(1, Reason::Call);
     let mut unfit = function(1, 1, &call);
     unfit.reasons = reasons("Last request a few seconds ago. Sleeps in 5 min unless called.");
     unfit.frozen = Some(FrozenPods {
@@ -385,7 +386,7 @@ fn says_that_it_is_frozen_or_why_not() {
 #[test]
 fn an_idle_function_that_waits_for_its_agent_needs_attention() {
     let silent = StopBlocker::AgentSilent("node-2".to_owned());
-    let obstacle = decision(1, Reason::ServiceObstacle, None);
+    let obstacle = decision(1, Reason::ServiceObstacle);
     let mut idle = function(1, 1, &obstacle);
     idle.stop_blocker = Some(&silent);
     idle.reasons = reasons("It cannot sleep when idle.");
@@ -393,7 +394,7 @@ fn an_idle_function_that_waits_for_its_agent_needs_attention() {
     let text = "Check the node agents. It cannot sleep when idle.";
     check(&idle, Attention, text);
 
-    let call = decision(1, Reason::Call, Some(300));
+    let call = decision(1, Reason::Call);
     let mut used = function(1, 1, &call);
     used.stop_blocker = Some(&silent);
     assert_eq!(explain(&used).state, Awake);
@@ -401,7 +402,7 @@ fn an_idle_function_that_waits_for_its_agent_needs_attention() {
 
 #[test]
 fn says_that_a_scale_down_waits() {
-    let fewer = decision(1, Reason::Busy, None);
+    let fewer = decision(1, Reason::Busy);
     let mut input = function(3, 3, &fewer);
     input.reasons = reasons("Busy: 1 request in flight.");
     input.is_draining = true;
@@ -412,20 +413,20 @@ fn says_that_a_scale_down_waits() {
 
 #[test]
 fn a_summary_changes_with_neither_time_nor_traffic() {
-    let busy = decision(1, Reason::Busy, Some(300));
+    let busy = decision(1, Reason::Busy);
     let mut input = function(1, 1, &busy);
     input.reasons = reasons("Sleeps after 5 min without use.");
     input.queue.dead = 7;
     assert_eq!(summarize(&input).text, "Sleeps after 5 min without use.");
 
-    let idle = decision(0, Reason::Idle, None);
+    let idle = decision(0, Reason::Idle);
     let asleep = summarize(&function(0, 0, &idle));
     assert_eq!(asleep.text, "Asleep. Wakes on the next request.");
 }
 
 #[test]
 fn a_failed_rollout_stays_visible_during_sleep() {
-    let idle = decision(0, Reason::Idle, None);
+    let idle = decision(0, Reason::Idle);
     let mut input = function(0, 0, &idle);
     input.rollout = Rollout::Failed;
 

@@ -32,7 +32,6 @@ impl Fixture {
             pods: Vec::new(),
         };
         let now = ScalerPass {
-            at: clock::now(),
             unix_ms: 1_000_000_000,
             is_leader: true,
         };
@@ -47,7 +46,6 @@ impl Fixture {
 
     /// Advances the clock by one second, then records a scaler pass with these pods.
     fn pass(&mut self, requested: u32, pods: &[PodState], decision: Decision) {
-        self.now.at += Duration::from_secs(1);
         self.now.unix_ms += 1000;
 
         self.report.replicas_requested = requested;
@@ -90,11 +88,10 @@ fn pod(number: usize, state: &PodState) -> Pod {
 }
 
 fn wants(replicas: u32, reason: Reason) -> Decision {
-    let needed_for = (replicas > 0).then_some(Duration::from_secs(300));
     Decision {
         replicas,
         reason,
-        needed_for,
+        is_needed: replicas > 0,
         ..Decision::default()
     }
 }

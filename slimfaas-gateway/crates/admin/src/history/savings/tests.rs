@@ -80,7 +80,7 @@ fn gateway(run_mode: RunMode, reason: Option<Reason>) -> Arc<History> {
         } else {
             GroupPhase::Awake
         },
-        kept_up_by: None,
+        reason: None,
         awaited: Vec::new(),
     };
     let live = Arc::clone(&registry.view().functions()[0].live);

@@ -93,11 +93,11 @@ async fn a_call_after_the_decision_replaces_its_reason() {
     for (detail, expected) in [
         (
             Requests,
-            "Last request 3 min ago: POST /. Sleeps in 2 min unless called.",
+            "Last request 3 min ago: POST /, by edge/nginx. Sleeps in 2 min unless called.",
         ),
         (
             Callers,
-            "Last request 3 min ago. Sleeps in 2 min unless called.",
+            "Last request 3 min ago, by edge/nginx. Sleeps in 2 min unless called.",
         ),
         (Lasting, "Sleeps after 5 min without use."),
     ] {
@@ -165,7 +165,7 @@ async fn a_group_names_one_request_and_promises_no_sleep_that_a_job_prevents() {
         call(&members[1], "POST /").await;
         advance(secs(10)).await;
 
-        let expected = format!("Last request 10 s ago: POST / to web. {outlook}");
+        let expected = format!("Last request 10 s ago: POST / to web, by edge/nginx. {outlook}");
         assert_eq!(text_of_group(&members), expected);
     }
 }
@@ -203,7 +203,8 @@ async fn a_call_matters_only_above_the_minimum() {
         (1, "Always up: SlimFaas/ReplicasMin is 1."),
         (
             2,
-            "Last request a few seconds ago. Goes back to 1 replica in 5 min unless called.",
+            "Last request a few seconds ago, by edge/nginx. Goes back to 1 replica in 5 min \
+             unless called.",
         ),
     ] {
         let web = function("web", spec.clone(), replicas, &reasons);
@@ -247,4 +248,17 @@ async fn a_wake_by_hand_is_not_described_as_a_call() {
 
     let reasons = ReasonList::of_function(&web, reading_time());
     assert_eq!(reasons.entries()[0].clause(), "it got a wake-up");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_time_of_frozen_pods_counts_down_between_decisions() {
+    let left = ReasonTerm::Left(secs(600));
+    let web = plain("web", &[up(Reason::Frozen, ReasonScope::Workload, left)]);
+    advance(secs(100)).await;
+
+    let reasons = ReasonList::of_function(&web, reading_time());
+    let summary = reasons.summarize(Requests).unwrap();
+
+    assert_eq!(summary.stops_in, Some(secs(500)));
+    assert_eq!(summary.sleeps_in, None);
 }

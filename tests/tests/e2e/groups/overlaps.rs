@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use serde_json::Value;
 use slimfaas_tests::random::Random;
 
 use super::application::{Application, IDLE};
@@ -48,6 +49,17 @@ pub(super) fn postgres_keeps_its_writes(app: &Application<'_>) -> Result<()> {
     wake_during_stops(app, "postgres", &write)
 }
 
+/// Waits until the database's pod terminates or is gone. A wake that overtakes the ReplicaSet
+/// controller keeps the old pod, and so would test no start.
+fn wait_terminating(app: &Application<'_>) -> Result<()> {
+    app.wait_scaled_down(1)?;
+    wait("the pod terminates", TIMEOUT, || {
+        let pods = app.fixture.list("pods", "")?;
+        let is_deleted = |pod: &Value| pod["metadata"]["deletionTimestamp"].is_string();
+        Ok(pods.iter().all(is_deleted).then_some(()))
+    })
+}
+
 /// `command` writes once, and prints the number of writes that the database has.
 fn wake_during_stops(app: &Application<'_>, database: &str, command: &[&str]) -> Result<()> {
     let write = || -> Result<usize> {
@@ -62,7 +74,7 @@ fn wake_during_stops(app: &Application<'_>, database: &str, command: &[&str]) ->
     let mut delay = Duration::ZERO;
     let mut hits = 0;
     for wake in 1..=wakes {
-        app.wait_scaled_down(1)?;
+        wait_terminating(app)?;
         std::thread::sleep(delay);
         delay = random.millis(0, STOP_MILLIS);
         if !app.fixture.list("pods", "")?.is_empty() {

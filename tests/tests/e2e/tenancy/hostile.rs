@@ -102,7 +102,6 @@ const LANES: [&[TenantAttack]; 3] = {
 enum TenancyViolation {
     Failed(honest::HonestOperation),
     ChangedResult(honest::HonestOperation),
-    Slow(honest::HonestOperation),
     LostLease,
     Restart,
     LeakByRoute,

@@ -222,8 +222,8 @@ fn a_pod_of_a_namespace_that_is_not_evaluable_keeps_its_namespace() -> Result<()
 #[test]
 fn a_dry_run_redirects_no_plain_name() -> Result<()> {
     let mut installation = Installation::start(&[])?;
-    let _own = installation.add_running("api.own", json!({}))?;
-    let _shop = installation.add_running("api.shop", json!({}))?;
+    let own = installation.add_running("api.own", json!({EVENTS: "paid"}))?;
+    let shop = installation.add_running("api.shop", json!({EVENTS: "paid"}))?;
 
     for name in ["shop", "unserved"] {
         let annotations = json!({"SlimFaas/Group": name, "SlimFaas/DryRun": "true"});
@@ -244,6 +244,14 @@ fn a_dry_run_redirects_no_plain_name() -> Result<()> {
         installation.text(UNSERVED, "GET /function/api/")?,
         "api.own"
     );
+
+    for (publisher, expected) in [(SHOP, [0, 1]), (UNSERVED, [1, 0])] {
+        own.forget();
+        shop.forget();
+        let status = installation.status(publisher, "POST /publish-event/paid")?;
+        assert_eq!(status, 204, "{publisher}");
+        assert_eq!([own.requests().len(), shop.requests().len()], expected);
+    }
     Ok(())
 }
 

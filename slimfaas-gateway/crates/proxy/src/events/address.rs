@@ -39,8 +39,8 @@ pub(super) struct EventAddress {
 }
 
 impl EventAddress {
-    /// Resolves the `published` name. `pod_namespace` is the served namespace of the publisher's
-    /// pod; all other publishers belong to the gateway's namespace.
+    /// Resolves the `published` name. `pod_namespace` is the namespace of a publisher that is a
+    /// tenant's pod; all other publishers belong to the gateway's namespace.
     pub(super) fn resolve(
         tenancy: &Tenancy,
         publisher: &Caller,

@@ -148,7 +148,9 @@ async fn resolve_address(
     let pod_namespace = if is_proxy {
         None
     } else {
-        connection.pod_namespace()
+        // As with plain names, a dry run leaves its pods in the gateway's namespace.
+        let served = connection.pod_namespace();
+        served.filter(|namespace| gateway.callers.is_tenant(namespace))
     };
     let mut address =
         EventAddress::resolve(&gateway.tenancy, publisher, pod_namespace.as_deref(), name);
@@ -158,7 +160,6 @@ async fn resolve_address(
         && connection.lacks_tag()
         && connection.sender(head) == RequestSender::Peer
         && let Some(home) = &pod_namespace
-        && home != gateway.tenancy.gateway_namespace()
         && is_inside(&connection.presumed_caller(), home)
     {
         return Err(Rejection::UntaggedPod);

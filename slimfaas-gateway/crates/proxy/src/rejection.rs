@@ -486,17 +486,19 @@ impl Rejection {
         }
     }
 
+    /// Returns whether a retry needs a new connection, since the kernel identifies a caller only
+    /// when it connects.
+    pub(crate) fn needs_new_connection(&self) -> bool {
+        matches!(self, Self::UntaggedPod | Self::UnknownPod)
+    }
+
     /// Returns whether the connection is unusable: because of the unread rest of the request body,
     /// or because only a new one can be identified.
     fn closes_connection(&self) -> bool {
         matches!(
             self,
-            Self::BadRequest(_)
-                | Self::BodyTooLarge { .. }
-                | Self::BodyTooSlow
-                | Self::BuffersFull
-                | Self::UnknownPod
-        )
+            Self::BadRequest(_) | Self::BodyTooLarge { .. } | Self::BodyTooSlow | Self::BuffersFull
+        ) || self.needs_new_connection()
     }
 
     /// Builds the response: problem details (RFC 9457), or an empty 404.

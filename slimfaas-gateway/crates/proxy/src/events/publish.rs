@@ -7,7 +7,7 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use http::{HeaderValue, Response, Version, header, request};
+use http::{Response, request};
 use slimfaas_model::access::caller::Caller;
 use slimfaas_platform::clock;
 use slimfaas_registry::view::View;
@@ -69,13 +69,6 @@ pub(crate) async fn serve(
 
     let received = match receive_event(&connection, events, &call, &head, body).await {
         Ok(received) => received,
-        // Only a new connection can get a tag.
-        Err(ForwardFailure::Final(Rejection::UntaggedPod)) if head.version < Version::HTTP_2 => {
-            let mut response = outcome.reject(Rejection::UntaggedPod);
-            let close = HeaderValue::from_static("close");
-            response.headers_mut().insert(header::CONNECTION, close);
-            return response;
-        }
         Err(failure) => return outcome.fail(failure),
     };
 

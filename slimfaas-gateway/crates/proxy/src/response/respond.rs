@@ -25,6 +25,11 @@ impl RequestOutcome {
 
     /// Ends the request with a rejection.
     pub(crate) fn reject(self, rejection: Rejection) -> Response<Body> {
+        // HTTP/2 has no `Connection: close`.
+        if rejection.needs_new_connection() {
+            self.connection.goaway.notify_one();
+        }
+
         self.record_rejection(&rejection);
         rejection.into_response()
     }

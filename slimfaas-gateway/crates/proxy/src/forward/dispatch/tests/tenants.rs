@@ -3,11 +3,13 @@
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
+use futures::FutureExt as _;
 use slimfaas_model::net::client::Tenant;
 use slimfaas_registry::{PolicyQuery, PolicyVerdict};
 
 use super::*;
 use crate::authorize::tenancy::Tenancy;
+use crate::response::outcome::RequestOutcome;
 
 /// A cluster in which every peer is a Job of the namespace `bank`.
 #[derive(Default)]
@@ -85,4 +87,23 @@ async fn a_held_call_of_a_bystander_is_rarely_checked() {
 
     assert!(result.is_err());
     assert_eq!(job.lookups.load(Ordering::Relaxed), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pod_that_connected_before_it_was_identified_is_asked_to_reconnect() {
+    for (rejection, reconnects) in [
+        (Rejection::UntaggedPod, true),
+        (Rejection::UnknownPod, true),
+        (Rejection::NotListed, false),
+    ] {
+        let (_job, connection, _function) = connect_job().await;
+        let connection = Rc::new(connection);
+        let (head, ()) = http::Request::new(()).into_parts();
+
+        let response = RequestOutcome::begin(&connection, &head, "/").reject(rejection);
+
+        let has_goaway = connection.goaway.notified().now_or_never().is_some();
+        assert_eq!(has_goaway, reconnects);
+        assert_eq!(response.headers().contains_key("connection"), reconnects);
+    }
 }

@@ -170,9 +170,12 @@ fn replacing_a_token_ends_its_streams() -> Result<()> {
         streams.push(stream);
     }
     for mut stream in streams {
-        eventually("the end of the stream", TIMEOUT, || {
-            Ok(stream.chunk()?.is_none().then_some(()))
+        let error = eventually("the end of the stream", TIMEOUT, || match stream.chunk() {
+            Ok(Some(_event)) => Ok(None),
+            Ok(None) => anyhow::bail!("the stream looks complete"),
+            Err(error) => Ok(Some(error)),
         })?;
+        assert_eq!(error.to_string(), "the connection ended");
     }
     Ok(())
 }

@@ -579,7 +579,7 @@ impl<'a> JobHandler<'a> {
             Ok(chunks) => {
                 let mut body = Body::chunks(chunks);
                 if let Some(grant) = grant {
-                    body.end_at(async move { grant.holding().revoked().await });
+                    body.abort_at(async move { grant.holding().revoked().await });
                 }
                 Ok(ok(PLAIN_TEXT, body))
             }

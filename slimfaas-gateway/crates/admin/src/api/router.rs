@@ -304,7 +304,7 @@ impl GatewayApi for Api {
 
             // Status streams and followed logs must not outlive their token.
             if let Some(revocation) = revocation {
-                response.body_mut().end_at(revocation);
+                response.body_mut().abort_at(revocation);
             }
             Ok::<_, ApiFailure>(response)
         })

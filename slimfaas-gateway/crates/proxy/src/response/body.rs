@@ -38,22 +38,22 @@ enum BodyKind {
 /// A streamed body of the gateway itself.
 struct Chunks {
     source: LocalBoxStream<'static, Bytes>,
-    /// Ends the body early once it is ready.
-    end: Option<MaybeDone<LocalBoxFuture<'static, ()>>>,
+    /// Aborts the body once it is ready.
+    abort: Option<MaybeDone<LocalBoxFuture<'static, ()>>>,
     /// The request's outcome, recorded when the body is dropped.
     _outcome: Option<OpenOutcome>,
 }
 
 impl Chunks {
-    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
-        let has_ended = self
-            .end
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, ResponseFault>>> {
+        let is_aborted = self
+            .abort
             .as_mut()
-            .is_some_and(|end| end.poll_unpin(cx).is_ready());
-        if has_ended {
-            Poll::Ready(None)
+            .is_some_and(|abort| abort.poll_unpin(cx).is_ready());
+        if is_aborted {
+            Poll::Ready(Some(Err(ResponseFault::Revoked)))
         } else {
-            self.source.poll_next_unpin(cx)
+            self.source.poll_next_unpin(cx).map(|chunk| chunk.map(Ok))
         }
     }
 }
@@ -107,20 +107,22 @@ impl Body {
     fn streamed(source: LocalBoxStream<'static, Bytes>) -> Self {
         Self::of(BodyKind::Chunks(Box::new(Chunks {
             source,
-            end: None,
+            abort: None,
             _outcome: None,
         })))
     }
 
-    /// Ends a body of [`Self::chunks`] when `end`, or that of an earlier call, is ready. Other bodies
-    /// are not affected.
-    pub fn end_at(&mut self, end: impl Future<Output = ()> + 'static) {
+    /// Aborts a body of [`Self::chunks`] when `revoked`, or that of an earlier call, is ready, so that
+    /// the client cannot take it for complete. Other bodies are not affected.
+    pub fn abort_at(&mut self, revoked: impl Future<Output = ()> + 'static) {
         if let BodyKind::Chunks(chunks) = &mut self.kind {
-            let end = match chunks.end.take() {
-                Some(earlier) => select(earlier, end.boxed_local()).map(drop).boxed_local(),
-                None => end.boxed_local(),
+            let abort = match chunks.abort.take() {
+                Some(earlier) => select(earlier, revoked.boxed_local())
+                    .map(drop)
+                    .boxed_local(),
+                None => revoked.boxed_local(),
             };
-            chunks.end = Some(maybe_done(end));
+            chunks.abort = Some(maybe_done(abort));
         }
     }
 
@@ -164,9 +166,7 @@ impl HttpBody for Body {
                 .poll_frame(cx)
                 .map_err(|never| match never {}),
             BodyKind::Function(body) => body.poll_frame(cx),
-            BodyKind::Chunks(chunks) => chunks
-                .poll_next(cx)
-                .map(|chunk| chunk.map(Frame::data).map(Ok)),
+            BodyKind::Chunks(chunks) => chunks.poll_next(cx).map_ok(Frame::data),
         };
 
         if let Some(stream) = &this.stream {

@@ -85,6 +85,9 @@ pub enum ResponseFault {
     /// The request body failed after the response had begun.
     #[error("the client did not send the whole request")]
     Request,
+    /// The gateway has revoked the token of its own stream, or its share of a budget.
+    #[error("the gateway revoked the stream")]
+    Revoked,
     /// The connection or the HTTP/2 stream failed, or the body is invalid HTTP.
     #[error(transparent)]
     Http(#[from] hyper::Error),

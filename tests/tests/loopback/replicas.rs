@@ -154,7 +154,7 @@ fn a_failing_replica_is_ejected_and_one_retry_hides_it() -> Result<()> {
     }
 
     assert!(app.pods[0].requests().len() < 15);
-    gateway.wait_for_metric(EJECTIONS, &[], 1)?;
+    gateway.wait_for_metric(EJECTIONS, &[r#"function="app""#], 1)?;
     gateway.wait_for_log("ejected a replica")
 }
 

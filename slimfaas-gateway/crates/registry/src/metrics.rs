@@ -19,6 +19,7 @@ use slimfaas_platform::metrics::{
 use crate::agents::direct::DirectTraffic;
 use crate::decision::Reason;
 use crate::registry::Registry;
+use crate::stats::FunctionStats;
 use crate::view::{Function, View};
 
 /// Most functions for which the counters and histograms of calls exist before the first call.
@@ -120,7 +121,12 @@ fn register_calls(instruments: &Instruments, registry: &Arc<Registry>) {
         .counter(
             "faas.coldstarts",
             "Calls that found no ready replica.",
-            cold_starts,
+            each_count(FunctionStats::cold_starts),
+        )
+        .counter(
+            "slimfaas_replica_ejections_total",
+            "Times that a replica was ejected because its calls kept failing; the log names it.",
+            each_count(FunctionStats::ejections),
         )
         .amount(
             "slimfaas_function_requests_in_flight",
@@ -302,13 +308,16 @@ fn register_released_requests(instruments: &Instruments, registry: &Arc<Registry
         );
 }
 
-fn cold_starts(registry: &Arc<Registry>, series: &Series<'_>) {
-    let view = registry.view();
-    let has_zeros = has_zero_series(&view);
-    for function in view.iter() {
-        let count = function.live.stats.cold_starts();
-        if has_zeros || count > 0 {
-            series.observe(&function_labels(&function.id), count);
+/// Observes a counter of each function. Its series start at zero, unless there are too many.
+fn each_count(read: fn(&FunctionStats) -> u64) -> impl Fn(&Arc<Registry>, &Series<'_>) {
+    move |registry, series| {
+        let view = registry.view();
+        let has_zeros = has_zero_series(&view);
+        for function in view.iter() {
+            let count = read(&function.live.stats);
+            if has_zeros || count > 0 {
+                series.observe(&function_labels(&function.id), count);
+            }
         }
     }
 }

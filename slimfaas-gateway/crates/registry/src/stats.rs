@@ -26,6 +26,7 @@ pub struct FunctionStats {
     pub callers: Callers,
     duration_series: OnceLock<BoundHistogram<f64>>,
     cold_starts: AtomicU64,
+    ejections: AtomicU64,
     scalings: Mutex<BTreeMap<ScalingLabels, u64>>,
     had_replicas: AtomicBool,
 }
@@ -63,6 +64,15 @@ impl FunctionStats {
     /// Returns the number of requests that waited for a cold start.
     pub fn cold_starts(&self) -> u64 {
         self.cold_starts.load(Ordering::Relaxed)
+    }
+
+    /// Counts the ejection of a replica.
+    pub fn count_ejection(&self) {
+        self.ejections.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(crate) fn ejections(&self) -> u64 {
+        self.ejections.load(Ordering::Relaxed)
     }
 
     /// Counts an accepted change of the replica count.

@@ -92,7 +92,6 @@ pub struct TrafficStats {
     pub(crate) responses_aborted: Counter<u64>,
     pub(crate) slow_readers: Counter<u64>,
     pub(crate) retries: Counter<u64>,
-    pub(crate) ejections: Counter<u64>,
 }
 
 impl TrafficStats {
@@ -184,10 +183,6 @@ impl TrafficStats {
             retries: instruments.counter(
                 "slimfaas_sync_retries_total",
                 "Retries of synchronous calls, just after a wake or as configured by DefaultSync.",
-            ),
-            ejections: instruments.counter(
-                "slimfaas_replica_ejections_total",
-                "Times that a replica was ejected because its calls kept failing; the log names it.",
             ),
         }
     }

@@ -6,7 +6,6 @@ use slimfaas_registry::health::{EJECTING_FAILURES, limit_ejections};
 use slimfaas_registry::view::Function;
 
 use super::web::affinity::Placement;
-use crate::context::gateway::Gateway;
 use crate::context::warnings::SubjectWarnings;
 use crate::rejection::Side;
 use crate::upstream::offer::ForwardFailure;
@@ -49,7 +48,6 @@ impl ReplicaOutcome {
 /// Records the outcome of the attempt that holds `slot`. The request's next attempt, if it gets one,
 /// prefers another replica.
 pub(crate) fn record(
-    gateway: &Gateway,
     function: &Function,
     placement: &mut Placement,
     slot: &Slot,
@@ -75,14 +73,14 @@ pub(crate) fn record(
             let is_ejected = endpoint.health.record_failure();
             limit_ejections(pool);
             if is_ejected && endpoint.health.penalty().is_some() {
-                report_ejection(gateway, function, &endpoint.pod);
+                report_ejection(function, &endpoint.pod);
             }
         }
     }
 }
 
-fn report_ejection(gateway: &Gateway, function: &Function, pod: &str) {
-    gateway.stats.ejections.add(1, &[]);
+fn report_ejection(function: &Function, pod: &str) {
+    function.live.stats.count_ejection();
 
     if EJECTION_WARNINGS.with(|warnings| warnings.is_due(&function.id)) {
         tracing::warn!(

@@ -116,7 +116,7 @@ pub(crate) async fn forward<R: Offer>(
             Ok(response) => ReplicaOutcome::of_status(R::status(response).as_u16()),
             Err(failure) => ReplicaOutcome::of_failure(failure),
         };
-        accrual::record(gateway, &function, placement, &slot, outcome);
+        accrual::record(&function, placement, &slot, outcome);
 
         match result {
             Ok(response) => {

@@ -420,7 +420,7 @@ impl QueuedAttempt<'_> {
             Ok(response) => ReplicaOutcome::of_status(response.status),
             Err(failure) => ReplicaOutcome::of_failure(failure),
         };
-        accrual::record(&core.gateway, &function, placement, slot, outcome);
+        accrual::record(&function, placement, slot, outcome);
 
         match sent {
             Ok(response) => {

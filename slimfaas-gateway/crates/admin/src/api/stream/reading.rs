@@ -44,13 +44,14 @@ pub(super) struct StatusReading {
 impl StatusReading {
     pub(super) fn state(&self) -> StateEvent {
         let rows = &self.functions;
+        let missing = &self.summary.missing_gateways;
         StateEvent {
             functions: rows.iter().map(FunctionRow::overview).collect(),
             groups: self.groups.clone(),
             queues: rows.iter().map(FunctionRow::queue_length).collect(),
             jobs: self.jobs.to_vec(),
             slim_faas_replicas: self.gateways.len(),
-            slim_faas_nodes: self.gateways.iter().map(GatewayRow::node).collect(),
+            slim_faas_nodes: self.gateways.iter().map(|row| row.node(missing)).collect(),
             edges: self.edges.clone(),
             gateways: self.gateways.iter().map(GatewayRow::overview).collect(),
             summary: Some(self.summary.clone()),
@@ -268,8 +269,10 @@ impl GatewayRow {
         self.overview.clone()
     }
 
-    fn node(&self) -> GatewayNode {
-        let status = if self.is_ready {
+    /// Returns the entry of `SlimFaasNodes`. The pod of a `missing` gateway may still be listed as
+    /// ready.
+    fn node(&self, missing: &[String]) -> GatewayNode {
+        let status = if self.is_ready && !missing.contains(&self.overview.name) {
             GatewayPhase::Running
         } else {
             GatewayPhase::Starting

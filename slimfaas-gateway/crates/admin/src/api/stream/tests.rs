@@ -2,8 +2,8 @@ use std::net::Ipv4Addr;
 
 use http_body_util::BodyExt;
 use slimfaas_api::stream::{
-    Age, CallEdge, ChangesEvent, GatewayOverview, GatewayRole, QueueOverview, StateEvent,
-    StatusSummary, StreamMessage,
+    Age, CallEdge, ChangesEvent, GatewayOverview, GatewayPhase, GatewayRole, QueueOverview,
+    StateEvent, StatusSummary, StreamMessage,
 };
 use slimfaas_model::access::path::PathPrefix;
 use slimfaas_model::access::visibility::{
@@ -199,6 +199,22 @@ fn reading() -> StatusReading {
 #[test]
 fn state_has_dotnet_and_dashboard_fields() {
     insta::assert_snapshot!(serde_json::to_string_pretty(&reading().state()).unwrap());
+}
+
+#[test]
+fn a_gateway_that_does_not_answer_is_not_running() {
+    let mut reading = reading();
+    assert_eq!(
+        reading.state().slim_faas_nodes[0].status,
+        GatewayPhase::Running
+    );
+
+    reading.summary.missing_gateways = vec!["slimfaas-0".to_owned()];
+
+    assert_eq!(
+        reading.state().slim_faas_nodes[0].status,
+        GatewayPhase::Starting
+    );
 }
 
 #[test]

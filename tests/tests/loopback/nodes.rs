@@ -136,6 +136,38 @@ fn delivers_requests_accepted_by_a_killed_peer() -> Result<()> {
 }
 
 #[test]
+fn each_gateway_evaluates_queries_over_the_samples_of_the_leader() -> Result<()> {
+    const GAUGE: &str = "slimfaas_function_queue_ready_items";
+
+    let scale = json!({"ReplicaMax": 2, "Triggers": [{"Query": GAUGE, "Threshold": 9}]});
+    let function = json!({
+        "command": ["${SLIMFAAS_EXE}", "example-function"],
+        "annotations": {
+            "SlimFaas/Function": "true",
+            "SlimFaas/ReplicasMin": "1",
+            "SlimFaas/Scale": scale.to_string(),
+        },
+    });
+    let manifest = json!({"cluster": {"nodes": 3}, "functions": {"scaled": function}});
+    let gateway = Gateway::local_manifest(&manifest.to_string(), &[])?;
+    wait_voters(&gateway, 3)?;
+
+    let query = json!({"query": GAUGE, "deployment": "scaled"}).to_string();
+    for number in 0..3 {
+        let node = loopback(gateway.address.port() + number);
+        eventually("the query has a value", LIMIT, || {
+            let answer = client::post(node, "/debug/promql/eval", query.as_bytes())?;
+            Ok((answer.text() == r#"{"value":0}"#).then_some(()))
+        })?;
+        eventually("the samples are counted", LIMIT, || {
+            let counts = client::get(node, "/debug/store")?.text();
+            Ok(counts.contains(GAUGE).then_some(()))
+        })?;
+    }
+    Ok(())
+}
+
+#[test]
 fn a_local_manifest_runs_three_nodes() -> Result<()> {
     let manifest = "schemaVersion: 1\nname: three\ncluster: { nodes: 3 }\nfunctions:\n  fib:\n    command: \
                     [\"${SLIMFAAS_EXE}\", example-function]\n    environment: { FUNCTION_NAME: fib }\n    annotations:\n      \

@@ -40,6 +40,44 @@ pub(crate) enum StatusQuery {
     History { namespace: String, name: String },
     /// The state of the group of one member.
     Group { namespace: String, member: String },
+    /// A debug route's query. A gateway without samples answers `None`.
+    Samples {
+        scope: SampleScope,
+        query: SampleQuery,
+    },
+}
+
+/// The functions whose samples an authorized caller may read.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) enum SampleScope {
+    All,
+    /// Those whose private paths this trusted workload or job may call.
+    OpenTo {
+        namespace: String,
+        name: String,
+    },
+}
+
+/// A query over the samples of triggers.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) enum SampleQuery {
+    Count,
+    /// `home` is the namespace of a plain name in the query.
+    Evaluate {
+        query: DebugQuery,
+        home: String,
+    },
+}
+
+/// The body of a request to `/debug/promql/eval`, with its keys in lower case.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct DebugQuery {
+    pub(crate) query: String,
+    #[serde(rename = "deployment")]
+    pub(crate) function: Option<String>,
+    pub(crate) source: Option<String>,
+    #[serde(rename = "nowunixseconds")]
+    pub(crate) unix_secs: Option<u64>,
 }
 
 /// The replies to one query.

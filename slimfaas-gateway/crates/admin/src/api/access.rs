@@ -45,18 +45,22 @@ pub(super) async fn internal_functions(
     }
     request.origin_policy().check_administration(request.head)?;
 
-    let view = api.registry.view();
-    let functions: Vec<FunctionId> = view
-        .iter()
-        .filter(|function| function.spec.has_routes)
-        .filter(|function| visibility::is_internal(&caller, &function.id, &function.spec))
-        .map(|function| function.id.clone())
-        .collect();
-
+    let functions = functions_open_to(api, &caller);
     if functions.is_empty() {
         return Err(Rejection::NotFound);
     }
     Ok(functions)
+}
+
+/// Returns the functions whose private paths `caller` may call.
+pub(super) fn functions_open_to(api: &Api, caller: &Caller) -> Vec<FunctionId> {
+    api.registry
+        .view()
+        .iter()
+        .filter(|function| function.spec.has_routes)
+        .filter(|function| visibility::is_internal(caller, &function.id, &function.spec))
+        .map(|function| function.id.clone())
+        .collect()
 }
 
 /// Returns the functions that an operator sees.

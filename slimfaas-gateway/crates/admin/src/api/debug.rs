@@ -4,10 +4,11 @@
 use std::sync::Arc;
 
 use http::{Response, StatusCode};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use slimfaas_api::debug::{QueryFailure, SampleStoreStatus};
-use slimfaas_model::access::caller::Access;
+use slimfaas_model::access::caller::Caller;
+use slimfaas_model::access::visibility::Trust;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::json::without_byte_order_mark;
 use slimfaas_platform::clock::{self, Tick};
@@ -20,18 +21,17 @@ use slimfaas_scaler::scraper::reader::{SampleQueryError, SampleReader};
 use super::access;
 use super::message::{JSON, json, json_with_status, text};
 use super::state::Api;
+use crate::peers::{DebugQuery, SampleQuery, SampleScope, StatusQuery};
 
 /// Maximum size of a request's body in bytes, which bounds the work of parsing its query.
 const BODY_BYTES_MAX: u64 = 2048;
 
-#[derive(Deserialize)]
-struct DebugQuery {
-    query: String,
-    #[serde(rename = "deployment")]
-    function: Option<String>,
-    source: Option<String>,
-    #[serde(rename = "nowunixseconds")]
-    unix_secs: Option<u64>,
+/// The answer to a [`SampleQuery`].
+#[derive(Serialize, Deserialize)]
+pub(super) enum SampleAnswer {
+    Value(f64),
+    Counts(SampleStoreStatus),
+    Failure(QueryFailure),
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -91,11 +91,22 @@ impl DebugQuery {
     }
 }
 
-/// Returns the functions whose samples the caller may read.
-async fn authorize(api: &Api, request: &ApiRequest<'_>) -> Result<Vec<FunctionId>, Rejection> {
-    match access::status_access(api, request) {
-        Access::None => access::internal_functions(api, request).await,
-        Access::Viewer | Access::Administrator => Ok(access::all_functions(api)),
+impl From<DebugQueryError> for SampleAnswer {
+    fn from(error: DebugQueryError) -> Self {
+        let error = error.to_string();
+        Self::Failure(QueryFailure { error })
+    }
+}
+
+impl SampleAnswer {
+    fn into_response(self) -> Response<Body> {
+        match self {
+            // Unlike serde_json, `Display` writes whole numbers without a fraction, as SlimFaas
+            // (.NET) does.
+            Self::Value(value) => text(StatusCode::OK, JSON, format!(r#"{{"value":{value}}}"#)),
+            Self::Counts(counts) => json(&counts),
+            Self::Failure(failure) => json_with_status(StatusCode::BAD_REQUEST, &failure),
+        }
     }
 }
 
@@ -104,36 +115,19 @@ pub(super) async fn evaluate(
     api: &Api,
     mut request: ApiRequest<'_>,
 ) -> Result<Response<Body>, ApiFailure> {
-    let visible = authorize(api, &request).await?;
+    let scope = authorize(api, &request).await?;
     let body = request
         .read_body(FunctionId::default(), BODY_BYTES_MAX)
         .await?;
-    let query = DebugQuery::parse(&body);
 
-    let registry = Arc::clone(&api.registry);
-    let samples = api.samples.clone();
-    let home = request.home();
-    let result = api
-        .threads
-        .query
-        .run(
-            move || Ok(query.and_then(|query| query.evaluate(&registry, &samples, &home, visible))),
-        )
-        .await?;
-
-    Ok(query_response(result))
-}
-
-fn query_response(result: Result<f64, DebugQueryError>) -> Response<Body> {
-    match result {
-        // Unlike serde_json, `Display` writes whole numbers without a fraction, as SlimFaas (.NET)
-        // does.
-        Ok(value) => text(StatusCode::OK, JSON, format!(r#"{{"value":{value}}}"#)),
-        Err(error) => {
-            let error = error.to_string();
-            json_with_status(StatusCode::BAD_REQUEST, &QueryFailure { error })
+    let answer = match DebugQuery::parse(&body) {
+        Ok(query) => {
+            let home = request.home().to_string();
+            ask_any_gateway(api, scope, SampleQuery::Evaluate { query, home }).await?
         }
-    }
+        Err(error) => error.into(),
+    };
+    Ok(answer.into_response())
 }
 
 /// Serves `/debug/store`.
@@ -141,18 +135,109 @@ pub(super) async fn count_samples(
     api: &Api,
     request: ApiRequest<'_>,
 ) -> Result<Response<Body>, ApiFailure> {
-    let visible = authorize(api, &request).await?;
-    let samples = api.samples.clone();
-    let counts = api
-        .threads
-        .query
-        .run(move || Ok(samples.count(&visible)))
-        .await?;
+    let scope = authorize(api, &request).await?;
+    let answer = ask_any_gateway(api, scope, SampleQuery::Count).await?;
+    Ok(answer.into_response())
+}
 
-    Ok(json(&SampleStoreStatus {
-        requested_metric_names: counts.metrics,
-        timestamp_buckets: counts.longest,
-        series_count: counts.series,
-        total_points: counts.samples,
-    }))
+async fn authorize(api: &Api, request: &ApiRequest<'_>) -> Result<SampleScope, Rejection> {
+    if access::is_operator(api, request) {
+        return Ok(SampleScope::All);
+    }
+
+    access::internal_functions(api, request).await?;
+    match request.caller().await {
+        Caller::Operator => Ok(SampleScope::All),
+        Caller::Job { job: id }
+        | Caller::Pod {
+            workload: id,
+            trust: Trust::Trusted,
+        } => Ok(SampleScope::OpenTo {
+            namespace: id.namespace.to_string(),
+            name: id.name.to_string(),
+        }),
+        Caller::Pod { .. } | Caller::Outside | Caller::Page | Caller::Gateway => {
+            Err(Rejection::NotFound)
+        }
+    }
+}
+
+/// Returns the answer of the gateway that has samples, which is the one that scales. If none has
+/// any, this gateway answers.
+async fn ask_any_gateway(
+    api: &Api,
+    scope: SampleScope,
+    query: SampleQuery,
+) -> Result<SampleAnswer, Rejection> {
+    if let Some(peers) = &api.peers
+        && api.samples.is_empty()
+    {
+        let query = StatusQuery::Samples {
+            scope: scope.clone(),
+            query: query.clone(),
+        };
+        let replies = peers.ask_for_tenant::<Option<SampleAnswer>>(&query).await;
+        if let Some(answer) = replies.received.into_iter().find_map(|(_, answer)| answer) {
+            return Ok(answer);
+        }
+    }
+
+    let visible = visible_functions(api, &scope);
+    let registry = Arc::clone(&api.registry);
+    let samples = api.samples.clone();
+    let work = move || Ok(answer(&registry, &samples, visible, query));
+    api.threads.query.run(work).await
+}
+
+/// Answers the query of another gateway, unless this one has no samples either. Blocks.
+pub(super) fn answer_peer(
+    api: &Api,
+    scope: &SampleScope,
+    query: SampleQuery,
+) -> Option<SampleAnswer> {
+    if api.samples.is_empty() {
+        return None;
+    }
+
+    let visible = visible_functions(api, scope);
+    Some(answer(&api.registry, &api.samples, visible, query))
+}
+
+fn visible_functions(api: &Api, scope: &SampleScope) -> Vec<FunctionId> {
+    match scope {
+        SampleScope::All => access::all_functions(api),
+        SampleScope::OpenTo { namespace, name } => {
+            let caller = Caller::Pod {
+                workload: FunctionId::new(namespace, name),
+                trust: Trust::Trusted,
+            };
+            access::functions_open_to(api, &caller)
+        }
+    }
+}
+
+/// Answers from this gateway's samples of the `visible` functions. Blocks.
+fn answer(
+    registry: &Registry,
+    samples: &SampleReader,
+    visible: Vec<FunctionId>,
+    query: SampleQuery,
+) -> SampleAnswer {
+    match query {
+        SampleQuery::Evaluate { query, home } => {
+            match query.evaluate(registry, samples, &home, visible) {
+                Ok(value) => SampleAnswer::Value(value),
+                Err(error) => error.into(),
+            }
+        }
+        SampleQuery::Count => {
+            let counts = samples.count(&visible);
+            SampleAnswer::Counts(SampleStoreStatus {
+                requested_metric_names: counts.metrics,
+                timestamp_buckets: counts.longest,
+                series_count: counts.series,
+                total_points: counts.samples,
+            })
+        }
+    }
 }

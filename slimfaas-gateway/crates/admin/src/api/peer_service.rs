@@ -7,8 +7,8 @@ use serde::Serialize;
 use slimfaas_model::function::FunctionId;
 use slimfaas_peer::{CallKind, PeerNetwork, PeerService, ServiceError, ServiceFuture};
 
-use super::history;
 use super::state::Api;
+use super::{debug, history};
 use crate::peers::StatusQuery;
 
 impl Api {
@@ -30,7 +30,11 @@ impl PeerService for StatusService {
             let api = api.ok_or_else(|| service_error("the gateway has stopped"))?;
 
             // Services run on Raft's thread, and tenants choose the size of an answer.
-            let threads = api.threads.peers.clone();
+            let threads = match query {
+                // A tenant's PromQL must not delay the status.
+                StatusQuery::Samples { .. } => api.threads.query.clone(),
+                _ => api.threads.peers.clone(),
+            };
             match threads.run(move || Ok(answer(&api, query))).await {
                 Ok(answer) => Ok(answer),
                 Err(rejection) => Err(service_error(rejection.name())),
@@ -51,6 +55,7 @@ fn answer(api: &Api, query: StatusQuery) -> Bytes {
             let member = FunctionId::new(&namespace, &member);
             encode(&history::own_group_report(api, &member))
         }
+        StatusQuery::Samples { scope, query } => encode(&debug::answer_peer(api, &scope, query)),
     }
 }
 

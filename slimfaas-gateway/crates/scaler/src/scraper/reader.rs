@@ -51,15 +51,10 @@ pub enum SampleQueryError {
     )]
     TooManySamples,
     /// The source is not scraped by this gateway.
-    #[error(
-        "this gateway scrapes no such source: check the function's triggers, and ask the gateway \
-         that scales"
-    )]
+    #[error("the gateway scrapes no such source: check the function's triggers")]
     UnknownSource,
     /// The result is not a finite number.
-    #[error(
-        "{0} (only the gateway that scales has samples, and only of the metrics that triggers use)"
-    )]
+    #[error("{0} (the gateway has samples only of the metrics that triggers use)")]
     NoValue(EvalError),
 }
 
@@ -75,6 +70,12 @@ impl SampleReader {
         all.retain(|_, shared| shared.strong_count() > 0);
         all.insert(function.clone(), Arc::downgrade(&memory));
         memory
+    }
+
+    /// Returns whether this gateway follows the triggers of no function.
+    pub fn is_empty(&self) -> bool {
+        let all = self.0.lock();
+        all.values().all(|shared| shared.strong_count() == 0)
     }
 
     fn memory(&self, function: &FunctionId) -> Option<Arc<Mutex<TriggerMemory>>> {

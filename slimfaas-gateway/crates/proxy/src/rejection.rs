@@ -357,13 +357,14 @@ pub enum Untrusted {
     /// A page of an untrusted origin sent the request.
     #[error(
         "a web page of another site sent this request: to allow it, add the page's origin (the \
-         header Origin) to SlimFaas__CorsAllowOrigin"
+         header Origin) to SlimFaas__CorsAllowOrigin, or to cluster.allowedOrigins in a local \
+         manifest"
     )]
     Origin,
     /// `Host` has an unknown name, as in DNS rebinding.
     #[error(
         "the header Host has an unknown name: if it is the gateway's, add it to \
-         SlimFaas__AllowedHosts"
+         SlimFaas__AllowedHosts, or to cluster.allowedHosts in a local manifest"
     )]
     Host,
     /// The dashboard's header is missing. The request may come from a link or form, with the user's

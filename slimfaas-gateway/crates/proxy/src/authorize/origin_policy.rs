@@ -493,4 +493,23 @@ mod tests {
         let anywhere = head(&[("host", "evil.example"), ("origin", "https://evil.example")]);
         assert_eq!(cluster(CorsOrigins::Any).check_local(&anywhere), Ok(()));
     }
+
+    #[test]
+    fn a_rejection_names_the_option_and_the_key_of_the_manifest() {
+        for (untrusted, option, key) in [
+            (
+                Untrusted::Origin,
+                "SlimFaas__CorsAllowOrigin",
+                "cluster.allowedOrigins",
+            ),
+            (
+                Untrusted::Host,
+                "SlimFaas__AllowedHosts",
+                "cluster.allowedHosts",
+            ),
+        ] {
+            let text = untrusted.to_string();
+            assert!(text.contains(option) && text.contains(key), "{text}");
+        }
+    }
 }

@@ -248,7 +248,26 @@ pub fn load(
     layers.extend(file_variables.iter().rev());
 
     let base = files.first().and_then(|file| file.parent());
-    combine(&sources, &layers, base.unwrap_or(Path::new("")), report)
+    let base = base.unwrap_or(Path::new(""));
+    combine(&sources, &[], &layers, base, report)
+}
+
+/// Reads only the gateways and their state from `file`, so the variables of its functions, jobs and
+/// processes need not be set.
+///
+/// # Errors
+/// Like [`load`].
+pub fn load_gateways(
+    file: &Path,
+    env: &BTreeMap<String, String>,
+) -> Result<Manifest, Vec<Problem>> {
+    let mut report = ManifestReport::default();
+    let source = read_source(file, &mut report);
+
+    let skipped = ["functions", "jobs", "processes"];
+    let base = file.parent().unwrap_or(Path::new(""));
+    let (manifest, _warnings) = combine(source.as_slice(), &skipped, &[env], base, report)?;
+    Ok(manifest)
 }
 
 /// Reads a manifest that was built from the command line. Its paths are relative to the working
@@ -264,13 +283,20 @@ pub fn parse(
         name: "arguments".to_owned(),
         text: text.to_owned(),
     };
-    combine(&[source], &[env], Path::new(""), ManifestReport::default())
+    combine(
+        &[source],
+        &[],
+        &[env],
+        Path::new(""),
+        ManifestReport::default(),
+    )
 }
 
 /// Returns the manifest of `sources` with its warnings, or the problems that invalidate it. The
 /// first of the `variables` that defines a name wins.
 fn combine(
     sources: &[ManifestSource],
+    skipped_sections: &[&str],
     variables: &[&BTreeMap<String, String>],
     base: &Path,
     mut report: ManifestReport,
@@ -279,7 +305,7 @@ fn combine(
     let mut layers = variables.to_vec();
     layers.push(&built_in);
 
-    let keys = match read_keys(sources, &layers, &mut report) {
+    let keys = match read_keys(sources, skipped_sections, &layers, &mut report) {
         Ok(keys) => keys,
         Err(problem) => {
             report.problems.push(problem);
@@ -299,10 +325,14 @@ fn combine(
 /// Merges `sources` first, so that a value which an overlay replaces needs no variables.
 fn read_keys(
     sources: &[ManifestSource],
+    skipped_sections: &[&str],
     variables: &[&BTreeMap<String, String>],
     report: &mut ManifestReport,
 ) -> Result<ManifestKeys, Problem> {
     let mut merged = overlay::read_all(sources, &json_schema(), report)?;
+    if let Some(sections) = merged.as_object_mut() {
+        sections.retain(|name, _| !skipped_sections.contains(&name.as_str()));
+    }
     expand::expand_all(&mut merged, ROOT_KEY, variables, report)?;
 
     serde_path_to_error::deserialize(merged).map_err(|error| {

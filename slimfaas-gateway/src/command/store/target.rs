@@ -177,7 +177,7 @@ impl LocalTarget {
         let file = root.join(manifest::DEFAULT_FILE);
         let variables = project::variables(&root);
         let title = "cannot load the manifest; select the store with --directory";
-        let (manifest, _warnings) = manifest::load(&[file], &[], &variables)
+        let manifest = manifest::load_gateways(&file, &variables)
             .map_err(|problems| problems_error(title, &problems))?;
 
         let config = env::from_process_for_local()?.config;

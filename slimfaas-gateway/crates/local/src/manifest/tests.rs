@@ -369,6 +369,23 @@ fn reports_problems_of_all_files_at_once() {
 }
 
 #[test]
+fn the_gateways_load_without_the_variables_of_other_sections() {
+    let files = Files::new();
+    let file = files.write(
+        "m.yaml",
+        "state: {directory: '${STATE}'}\n\
+         functions: {orders: {command: ['${UNSET}']}}\n\
+         jobs: {report: {command: ['${UNSET}']}}\n\
+         processes: {db: {command: ['${UNSET}']}}\n",
+    );
+
+    let manifest = load_gateways(&file, &env(&[("STATE", "kept")])).unwrap();
+
+    assert!(manifest.state.directory.ends_with("kept"));
+    assert!(load_gateways(&file, &env(&[])).is_err());
+}
+
+#[test]
 fn overlays_and_env_files_apply_in_order() {
     let files = Files::new();
     let base = files.write(

@@ -13,7 +13,7 @@ use serde_json::json;
 use slimfaas_tests::process::{Scratch, Server, Signal};
 use slimfaas_tests::require::skip_or_fail;
 use slimfaas_tests::transcript::{Page, Terminal};
-use slimfaas_tests::wait::eventually;
+use slimfaas_tests::wait::{eventually, wait_until};
 use slimfaas_tests::{report, tools};
 
 use super::client;
@@ -448,6 +448,26 @@ fn no_process_outlives_the_gateway() -> Result<()> {
         .with_context(|| format!("{signal:?}: {:?}", processes_in(&project.dir)))?;
     }
     Ok(())
+}
+
+#[test]
+fn a_daemon_ends_with_the_replica_that_started_it() -> Result<()> {
+    let project = Project::new()?;
+    // Only the first replica starts a daemon.
+    let (_gateway, address) = project.serve(
+        "--no-watch -- sh -c 'if [ ! -e pid ]; then setsid sleep 600 & fi; \
+         echo $$ > pid; exec slimfaas example-function'",
+    )?;
+    let has_daemon = || {
+        let commands = processes_in(&project.dir);
+        commands.iter().any(|command| command.starts_with("sleep"))
+    };
+    ensure!(call(address, "/function/app/")?.status == 200);
+    wait_until("the daemon runs", LIMIT, || Ok(has_daemon()))?;
+
+    project.run("kill -KILL $(cat pid)")?;
+
+    wait_until("the daemon has ended", LIMIT, || Ok(!has_daemon()))
 }
 
 #[test]

@@ -28,6 +28,9 @@ pub const REAPER_SUBCOMMAND: &str = "local-reaper";
 /// group.
 pub(crate) const RUN_VARIABLE: &str = "SLIMFAAS_LOCAL_RUN";
 
+/// Variable that marks the descendants of one replica or job run in the same way.
+pub(crate) const PROCESS_VARIABLE: &str = "SLIMFAAS_LOCAL_PROCESS";
+
 /// Maximum number of searches for marked processes, which may fork meanwhile.
 const SWEEPS_MAX: usize = 10;
 

@@ -5,6 +5,7 @@ use std::io;
 use std::path::PathBuf;
 use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use http::{Request, header};
@@ -20,7 +21,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::caller::{LocalCallers, Registration};
-use crate::child::{REAPER_SUBCOMMAND, RUN_VARIABLE, SUBCOMMAND};
+use crate::child::{PROCESS_VARIABLE, REAPER_SUBCOMMAND, RUN_VARIABLE, SUBCOMMAND, kill_marked};
 use crate::manifest::{Launch, Placeholders};
 use crate::output::{OutputSource, OutputTail};
 use crate::state::{STATE_VARIABLE, StateDirectory};
@@ -60,7 +61,18 @@ pub(crate) struct Launcher {
     state: StateDirectory,
     /// The value of [`RUN_VARIABLE`].
     run: String,
+    /// Number of the next value of [`PROCESS_VARIABLE`].
+    next_mark: AtomicU64,
     pub(crate) callers: Arc<LocalCallers>,
+}
+
+/// The lifetime of the descendants that have left the process group of a child.
+#[derive(Clone, Copy)]
+pub(crate) enum DaemonLifetime {
+    /// They end with the child, as in a container.
+    Child,
+    /// They end with the gateway, since the command may do nothing but start a daemon.
+    Gateway,
 }
 
 /// A request that asks a process to end, before SIGTERM.
@@ -73,6 +85,8 @@ pub(crate) struct ShutdownRequest {
 pub(crate) struct ChildProcess {
     child: Child,
     group: Pid,
+    /// The value of [`PROCESS_VARIABLE`], if daemons end with this process.
+    mark: Option<String>,
     output: JoinSet<()>,
     /// The process has ended, and its group was killed.
     has_exited: bool,
@@ -90,6 +104,7 @@ impl Launcher {
             wrapper,
             state,
             run,
+            next_mark: AtomicU64::new(0),
             callers: Arc::default(),
         }
     }
@@ -124,13 +139,20 @@ impl Launcher {
         launch: &Launch,
         placeholders: Placeholders,
         caller: Caller,
+        daemons: DaemonLifetime,
         output: &OutputSource,
         tails: Vec<Arc<OutputTail>>,
     ) -> io::Result<ChildProcess> {
+        let mark = match daemons {
+            DaemonLifetime::Child => Some(self.new_mark()),
+            DaemonLifetime::Gateway => None,
+        };
+
         let mut child = self
             .command(launch, placeholders)
             .current_dir(&launch.directory)
             .envs(self.environment(launch, placeholders))
+            .envs(mark.iter().map(|mark| (PROCESS_VARIABLE, mark)))
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
@@ -154,10 +176,16 @@ impl Launcher {
         Ok(ChildProcess {
             child,
             group,
+            mark,
             output: output_tasks,
             has_exited: false,
             _registration: self.callers.register(group, caller),
         })
+    }
+
+    fn new_mark(&self) -> String {
+        let number = self.next_mark.fetch_add(1, Ordering::Relaxed);
+        format!("{}-{number}", self.run)
     }
 
     fn command(&self, launch: &Launch, placeholders: Placeholders) -> Command {
@@ -210,12 +238,18 @@ impl ChildProcess {
         self.group
     }
 
-    /// Waits for the end of the process, then kills the rest of its group.
+    /// Waits for the end of the process, then kills the rest of its group, and its daemons.
     pub(crate) async fn wait(&mut self) -> io::Result<ExitStatus> {
         let status = self.child.wait().await;
         // Immediately, since the id of an empty group can be reused.
         self.kill_group();
         self.has_exited = true;
+
+        if let Some(mark) = self.mark.clone() {
+            let sweep = tokio::task::spawn_blocking(move || kill_marked(PROCESS_VARIABLE, &mark));
+            // Fails only if the runtime shuts down, and the reaper then kills them.
+            let _ = sweep.await;
+        }
 
         let pumps = async { while self.output.join_next().await.is_some() {} };
         let _ = timeout(OUTPUT_TIMEOUT, pumps).await;

@@ -19,7 +19,7 @@ use tokio::time::sleep;
 use crate::manifest::{Placeholders, ProcessEntry, ProcessPort, ProcessRestart};
 use crate::output::OutputSource;
 use crate::ports::PortLease;
-use crate::process::{ChildProcess, restart_backoff, status_text};
+use crate::process::{ChildProcess, DaemonLifetime, restart_backoff, status_text};
 use crate::supervisor::LocalOrchestrator;
 
 /// A database may take long to recover, and is not restarted meanwhile.
@@ -161,7 +161,14 @@ impl DependencyTask {
         };
 
         let launcher = &self.orchestrator.launcher;
-        let process = launcher.start(&self.entry.launch, placeholders, caller, output, vec![])?;
+        let process = launcher.start(
+            &self.entry.launch,
+            placeholders,
+            caller,
+            DaemonLifetime::Gateway,
+            output,
+            vec![],
+        )?;
 
         let pid = process.pid().as_raw_nonzero();
         tracing::info!(process = self.name, pid, port, "process started");

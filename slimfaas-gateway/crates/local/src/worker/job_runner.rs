@@ -24,7 +24,7 @@ use tokio::time::sleep;
 
 use crate::jobs::LocalRun;
 use crate::manifest::{JobEntry, Launch, Placeholders};
-use crate::process::{ChildProcess, EXIT_NOT_STARTED};
+use crate::process::{ChildProcess, DaemonLifetime, EXIT_NOT_STARTED};
 use crate::supervisor::LocalOrchestrator;
 
 /// Delays between the attempts of a run. Kubernetes begins with ten seconds.
@@ -215,6 +215,7 @@ fn start_process(
         &with_parameters(launch.clone(), run),
         Placeholders::default(),
         Caller::Job { job: job.clone() },
+        DaemonLifetime::Child,
         &orchestrator.output_source(&job.name, &job.name),
         vec![Arc::clone(&run.output)],
     )?;

@@ -20,7 +20,7 @@ use crate::function::Replica;
 use crate::manifest::{FunctionRuntime, Launch, Placeholders};
 use crate::ports::PortLease;
 use crate::process::{
-    ChildProcess, EXIT_NOT_STARTED, ShutdownRequest, restart_backoff, status_text,
+    ChildProcess, DaemonLifetime, EXIT_NOT_STARTED, ShutdownRequest, restart_backoff, status_text,
 };
 use crate::supervisor::LocalOrchestrator;
 
@@ -147,6 +147,7 @@ impl ReplicaTask<'_> {
             launch,
             self.placeholders(port),
             caller,
+            DaemonLifetime::Child,
             &output,
             replica.output_tails(),
         )?;

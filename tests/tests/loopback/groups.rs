@@ -245,8 +245,7 @@ fn commands_say_what_they_do_not_cover() -> Result<()> {
     let gateway = start(&[member("web", ""), function("single", "true", "")])?;
 
     wait_for(&gateway, "report", "Not covered: 1 function")?;
-    ensure_fails(&gateway, "logs shop", "one of its members that runs: web")?;
-    ensure_fails(&gateway, "wake shop --for 2", "expected a unit")
+    ensure_fails(&gateway, "logs shop", "one of its members that runs: web")
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use chrono::{DateTime, Local, NaiveTime, TimeZone};
 use clap::Args;
 use slimfaas_config::duration;
@@ -35,12 +35,6 @@ impl HoldOptions {
 }
 
 fn parse_duration(text: &str) -> Result<Duration> {
-    // `--for 2` is hardly meant as two seconds.
-    ensure!(
-        text.parse::<u64>().is_err(),
-        "expected a unit, as in {text}h or {text}m"
-    );
-
     let allowed = 1..=HOLD_DURATION_MAX.as_secs().try_into()?;
     duration::parse_within(text, &allowed).context("expected 1s to 7d, such as 3h or 1h30m")
 }

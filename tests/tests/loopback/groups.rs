@@ -164,9 +164,15 @@ fn why_names_the_path_of_a_poll_or_a_stream() -> Result<()> {
 /// Polls `path` of a group with a short timeout, until the report has advice.
 fn poll_for_advice(path: &str) -> Result<String> {
     let gateway = start(&[member("web", &timeout(3))])?;
+    let request = format!("GET /function/web{path} HTTP/1.1\r\nHost: h\r\n\r\n");
+    wait_for_advice(&gateway, &request)
+}
+
+/// Repeats `request` until the report has advice, and returns that.
+fn wait_for_advice(gateway: &Gateway, request: &str) -> Result<String> {
     eventually("the report has advice", LIMIT, || {
-        ensure!(gateway.get(format!("/function/web{path}"))?.status == 200);
-        let report: Value = serde_json::from_str(&run(&gateway, "report -ojson")?)?;
+        ensure!(client::request(gateway.address, request)?.status == 200);
+        let report: Value = serde_json::from_str(&run(gateway, "report -ojson")?)?;
         let remedy = &report["Groups"][0]["KeptAwakeBy"][0]["Remedy"];
         Ok(remedy.as_str().map(str::to_owned))
     })
@@ -182,6 +188,28 @@ fn the_advice_for_a_health_check_lets_the_group_sleep_and_other_paths_wake_it() 
     ensure!(call(&gateway, "web")? == 200);
     wait_until("the monitor gets the announced answer", LIMIT, || {
         Ok(gateway.get("/function/web/health")?.text() == "asleep\n")
+    })?;
+    let answer = send_call(&gateway, "web")?.answer()?.text();
+    ensure!(answer.starts_with("Hello you"), "{answer}");
+    Ok(())
+}
+
+#[test]
+fn the_advice_for_a_monitor_of_a_page_lets_the_group_sleep_and_visitors_wake_it() -> Result<()> {
+    const POLL: &str =
+        "GET /function/web/hello/you HTTP/1.1\r\nHost: h\r\nUser-Agent: Uptime-Kuma/1.23\r\n\r\n";
+
+    let polled = start(&[member("web", &timeout(3))])?;
+    let advice = wait_for_advice(&polled, POLL)?;
+    let entry = advice
+        .split(' ')
+        .find(|word| word.starts_with("UserAgent:"));
+    let no_wake = format!("SlimFaas/NoWake: '{}',", entry.context(advice.clone())?);
+
+    let gateway = start(&[member("web", &(timeout(3) + &no_wake))])?;
+    ensure!(call(&gateway, "web")? == 200);
+    wait_until("the monitor gets the announced answer", LIMIT, || {
+        Ok(client::request(gateway.address, POLL)?.status == 503)
     })?;
     let answer = send_call(&gateway, "web")?.answer()?.text();
     ensure!(answer.starts_with("Hello you"), "{answer}");

@@ -77,6 +77,15 @@ impl UseExample {
         }
     }
 
+    /// Returns the client's program for a GET or HEAD request, unless that is a browser.
+    pub fn polling_program(&self) -> Option<&str> {
+        let mut words = self.request.split(' ');
+        let (Some("GET" | "HEAD"), Some(last)) = (words.next(), words.nth(1)) else {
+            return None;
+        };
+        last.strip_prefix('(')?.strip_suffix(')')
+    }
+
     /// Returns the path of a GET or HEAD request, if an owner can copy it to `SlimFaas/NoWake`. A
     /// client chooses the path, so it must have nothing that a shell or the annotation interprets.
     pub fn plain_path(&self) -> Option<&str> {

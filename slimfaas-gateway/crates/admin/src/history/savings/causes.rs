@@ -31,9 +31,9 @@ const HEALTH_CHECKS: [&str; 6] = [
 /// The default path of Prometheus.
 const METRICS_PATH: &str = "/metrics";
 
-const ON_CLICK: &str = "Add a period with the mode OnClick to SlimFaas/Schedule, such as each \
-    night. During it, visitors get a page with a button that starts the application, and other \
-    callers get an error. Running Jobs and held groups still wake it, which the mode Off prevents.";
+const ON_CLICK: &str = "To save at night, add a period with the mode OnClick to SlimFaas/Schedule; \
+    see docs/guides/office-hours.md. During it, visitors get a page with a button that starts the \
+    application, and other callers get an error. Running Jobs and held groups still wake it.";
 
 const OFF: &str = "Remove that obstacle, or add a period with the mode Off to SlimFaas/Schedule, \
     such as each night. During it, all calls fail.";
@@ -111,37 +111,38 @@ fn describe(cause: &RecordedCause, tenant: Option<&str>) -> String {
 
 /// Returns the advice for a cause, unless the owner has followed it since the cause was recorded.
 fn remedy(cause: &RecordedCause, specs: &MemberSpecs<'_>) -> Option<String> {
+    let mut advice = Vec::new();
     let add_period = match cause.kind {
         CauseKind::Client => {
             let client = client_of(cause);
             let member = specs.get(cause.subject.as_str());
-            if member.is_some_and(|spec| lists_path(spec, &client)) {
+            if member.is_some_and(|spec| is_listed_monitor(spec, &client)) {
                 return None;
             }
-            if let Some(advice) = monitor_remedy(&client) {
+            if let Some(advice) = health_check_remedy(&client) {
                 return Some(advice);
             }
+            advice.extend(user_agent_remedy(&client));
             ON_CLICK
         }
         CauseKind::Obstacle => OFF,
         CauseKind::Other => return None,
     };
 
-    if specs.values().any(|spec| has_off_period(spec)) {
+    if !specs.values().any(|spec| has_off_period(spec)) {
+        advice.push(add_period.to_owned());
+    }
+    if advice.is_empty() {
         return None;
     }
-    Some(add_period.to_owned())
+    Some(advice.join(" "))
 }
 
-/// Returns whether a `Path:` entry of `SlimFaas/NoWake` covers the request of `client`.
-fn lists_path(spec: &FunctionSpec, client: &UseExample) -> bool {
-    let Some(path) = client.plain_path() else {
-        return false;
-    };
-
-    let path = RequestPath::new(path);
-    let mut prefixes = spec.web.monitors.paths.iter();
-    prefixes.any(|prefix| path.is_below(prefix))
+/// Returns whether an entry of `SlimFaas/NoWake` covers the request of `client`.
+fn is_listed_monitor(spec: &FunctionSpec, client: &UseExample) -> bool {
+    let path = || RequestPath::new(client.plain_path().unwrap_or("/"));
+    let user_agent = || client.polling_program().map(str::as_bytes);
+    spec.web.monitors.find(path, user_agent).is_some()
 }
 
 fn has_off_period(spec: &FunctionSpec) -> bool {
@@ -149,8 +150,21 @@ fn has_off_period(spec: &FunctionSpec) -> bool {
     periods.any(|period| period.mode.is_off())
 }
 
-/// Returns the advice for a request, if that looks like a health check or a scrape.
+/// Returns the entry of `SlimFaas/NoWake` that would apply if `client` is a monitor, with its cost.
 pub(super) fn monitor_remedy(client: &UseExample) -> Option<String> {
+    health_check_remedy(client).or_else(|| user_agent_remedy(client))
+}
+
+/// Such an entry is safe for any path, since the gateway then claims no success.
+fn user_agent_remedy(client: &UseExample) -> Option<String> {
+    let program = client.polling_program()?;
+    Some(format!(
+        "If {program} is a monitor, add UserAgent:{program} to SlimFaas/NoWake. During sleep, its \
+         GET requests then get 503."
+    ))
+}
+
+fn health_check_remedy(client: &UseExample) -> Option<String> {
     let path = client.plain_path()?;
     let (_, last_segment) = path.rsplit_once('/')?;
     if path != METRICS_PATH && !HEALTH_CHECKS.contains(&last_segment) {
@@ -205,6 +219,21 @@ mod tests {
             (Client, "GET /health", "web", no_wake("Path:/ping"), true),
             (Client, "GET /health", "db", no_wake("Path:/health"), true),
             (Client, "GET /health", "web", period("Off"), true),
+            (
+                Client,
+                "GET / (Gatus)",
+                "web",
+                no_wake("UserAgent:gatus"),
+                false,
+            ),
+            (
+                Client,
+                "GET / (Gatus)",
+                "web",
+                no_wake("Monitor:/ Gatus"),
+                false,
+            ),
+            (Client, "GET / (Gatus)", "web", period("OnClick"), true),
             (Client, "GET /page", "db", period("OnClick"), false),
             (Client, "GET /page", "web", period("Awake"), true),
             (Obstacle, "", "web", period("Off"), false),
@@ -230,6 +259,8 @@ mod tests {
             ("GET /api/healthz", "add Path:/api/healthz to"),
             ("GET /ping (Uptime-Kuma)", "add Path:/ping to"),
             ("GET /metrics (Prometheus)", "add Path:/metrics to"),
+            ("GET / (Uptime-Kuma)", "add UserAgent:Uptime-Kuma to"),
+            ("GET / (Uptime-Kuma)", "OnClick"),
             ("GET /api/metrics", "OnClick"),
             ("GET /page", "OnClick"),
             ("GET /hello/orders", "OnClick"),
@@ -240,6 +271,14 @@ mod tests {
         ] {
             let remedy = report(request, 0, 3600).kept_awake_by.remove(0).remedy;
             assert!(remedy.unwrap().contains(expected), "{request}");
+        }
+    }
+
+    #[test]
+    fn advises_no_entry_that_would_not_match_the_request() {
+        for request in ["POST /orders (curl)", "GET /", "GET /(curl)"] {
+            let remedy = report(request, 0, 3600).kept_awake_by.remove(0).remedy;
+            assert!(!remedy.unwrap().contains("NoWake"), "{request}");
         }
     }
 

@@ -262,6 +262,16 @@ fn a_sleeping_group_points_to_the_cause_of_its_failed_start() -> Result<()> {
 }
 
 #[test]
+fn the_report_knows_of_the_first_call_at_once() -> Result<()> {
+    let gateway = start(&[member("web", "")])?;
+    ensure!(call(&gateway, "web")? == 200);
+
+    let report = run(&gateway, "report")?;
+    ensure!(!report.contains("Nobody has called"), "{report}");
+    Ok(())
+}
+
+#[test]
 fn why_names_a_wake_by_hand() -> Result<()> {
     let gateway = start(&[member("web", "")])?;
     run(&gateway, "wake shop")?;

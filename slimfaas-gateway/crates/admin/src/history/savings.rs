@@ -211,6 +211,8 @@ impl History {
                 warnings: sample::warnings(&members),
                 ..record.report(days, now)
             };
+            // The last sample may precede the first call.
+            report.was_called |= sample::was_called(&members);
             report.freed_share = freed_share(&report);
             let timeout = members[0].live.planned().idle_timeout;
             let recorded = record.causes(days, now);

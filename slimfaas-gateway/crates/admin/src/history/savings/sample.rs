@@ -50,15 +50,20 @@ pub(super) fn read(members: &[Arc<Function>]) -> Option<GroupSample> {
     Some(GroupSample {
         phase: decision.phase,
         cause,
-        was_called: members
-            .iter()
-            .any(|member| member.live.calls.total().last_call != Tick::NEVER),
+        was_called: was_called(members),
         requests: requests(members),
         released: members
             .iter()
             .map(|member| member.assumed().saved_requests())
             .sum(),
     })
+}
+
+/// Returns whether a client has used a member since this gateway started.
+pub(super) fn was_called(members: &[Arc<Function>]) -> bool {
+    members
+        .iter()
+        .any(|member| member.live.calls.total().last_call != Tick::NEVER)
 }
 
 /// A real sleep is a fact, whereas only an agent sees the call that would end that of a dry run.

@@ -457,7 +457,7 @@ impl ExplainInput<'_> {
         };
 
         match (self.failure, self.start_step) {
-            (Some(failure), _) => format!("{begin}: {}", failure.describe()),
+            (Some(failure), _) => format!("{begin}. Not ready yet: {}", failure.describe()),
             (None, Some(step)) => format!("{begin}: {step}."),
             (None, None) => format!("{begin}."),
         }
@@ -784,9 +784,12 @@ pub fn capitalized(text: &str) -> String {
     })
 }
 
-/// Terminates `text` with exactly one full stop.
+/// Terminates `text` with exactly one full stop, unless it is a question.
 fn sentence(text: &str) -> String {
     let text = text.trim_end_matches(['.', '\n', ' ']);
+    if text.ends_with('?') {
+        return text.to_owned();
+    }
     format!("{text}.")
 }
 

@@ -90,7 +90,9 @@ fn describe_setting(setting: KeepUpSetting, spec: &FunctionSpec) -> String {
         }
         KeepUpSetting::WakeUp => "its schedule woke it".to_owned(),
         KeepUpSetting::AwakePeriod => "SlimFaas/Schedule keeps it awake".to_owned(),
-        KeepUpSetting::Hold => "`slimfaas wake` or a visitor holds it awake".to_owned(),
+        KeepUpSetting::Hold => {
+            "it is held awake, by `slimfaas wake` or a visitor's button".to_owned()
+        }
         KeepUpSetting::Pause => "SlimFaas/Paused is Up".to_owned(),
     }
 }
@@ -243,7 +245,7 @@ impl<'a> ReasonList<'a> {
         // The timeout of a member is that of its group.
         let is_member = first.subject == ListSubject::Workload && decision.group.is_some();
         let sleeps_in = match lasting {
-            None if !is_member => self.time_left(&decision),
+            None if !is_member => self.time_left(),
             _ => None,
         };
 
@@ -283,20 +285,18 @@ impl<'a> ReasonList<'a> {
     }
 
     /// Returns the time until the inactivity timeout ends, if it runs.
-    fn time_left(&self, decision: &Decision) -> Option<Duration> {
+    fn time_left(&self) -> Option<Duration> {
         let mut longest = None;
         for entry in self.deciding() {
             match entry.up.term {
                 ReasonTerm::InUse => return None,
                 ReasonTerm::Left(left) if entry.up.reason != Reason::Frozen => {
-                    longest = longest.max(Some(left));
+                    longest = longest.max(Some(entry.limit_to_timeout(left)));
                 }
                 ReasonTerm::Left(_) | ReasonTerm::AtMost(_) | ReasonTerm::Indefinite => {}
             }
         }
-
-        // The grace period of a start includes its deadline, until the next decision.
-        longest.map(|left| left.min(decision.idle_timeout))
+        longest
     }
 
     fn time_frozen(&self) -> Option<Duration> {
@@ -308,7 +308,7 @@ impl<'a> ReasonList<'a> {
 
     fn describe_lasting(&self, decision: &Decision) -> String {
         // Work goes along with most requests, and so is named only once it delays the stop.
-        let is_idle = self.time_left(decision).is_none()
+        let is_idle = self.time_left().is_none()
             && self
                 .deciding()
                 .all(|entry| entry.up.term != ReasonTerm::InUse);
@@ -391,6 +391,15 @@ impl ListedReason<'_> {
     /// Returns whether the reason prevents the sleep that the inactivity timeout would bring.
     fn outlasts_timeout(&self) -> bool {
         self.up.term == ReasonTerm::Indefinite && !matches!(self.up.reason, Reason::KeptUp(_))
+    }
+
+    /// The grace period of a start includes its deadline, which no longer applies once a replica is
+    /// ready, although the next decision may come later.
+    fn limit_to_timeout(&self, left: Duration) -> Duration {
+        if self.function.replicas_routable() == 0 {
+            return left;
+        }
+        left.min(self.function.live.planned().idle_timeout)
     }
 
     fn name(&self) -> &str {

@@ -189,7 +189,8 @@ fn a_failed_start_needs_attention_after_a_while() {
     let starting = function(1, 0, &wake);
 
     let broken = StartFailure::new(FailureSeverity::Broken, "ErrImagePull", "not found");
-    let text = "Starting for 14 min because a request waits for it: ErrImagePull: not found.";
+    let text = "Starting for 14 min because a request waits for it. Not ready yet: \
+                ErrImagePull: not found.";
     check(&failing(&starting, &broken, 4), Starting, text);
     let text = "Cannot start for a few seconds: ErrImagePull: not found.";
     check(&failing(&starting, &broken, 5), Attention, text);
@@ -203,7 +204,8 @@ fn a_failed_start_needs_attention_after_a_while() {
     check(&failing(&ready, &broken, 660), Attention, text);
 
     let slow = StartFailure::new(FailureSeverity::Slow, "Unhealthy", "probe failed");
-    let text = "Starting for 14 min because a request waits for it: Unhealthy: probe failed.";
+    let text = "Starting for 14 min because a request waits for it. Not ready yet: \
+                Unhealthy: probe failed.";
     check(&failing(&starting, &slow, 59), Starting, text);
     let text = "Not ready for 1 min: Unhealthy: probe failed.";
     check(&failing(&starting, &slow, 60), Attention, text);
@@ -215,7 +217,8 @@ fn a_new_node_needs_attention_only_when_it_is_overdue() {
     let starting = function(1, 0, &wake);
     let node = StartFailure::new(FailureSeverity::AwaitsNode, "Nominated", "a machine");
 
-    let text = "Starting for 14 min because a request waits for it: Nominated: a machine.";
+    let text = "Starting for 14 min because a request waits for it. Not ready yet: \
+                Nominated: a machine.";
     check(&failing(&starting, &node, 299), Starting, text);
     let text = "Not ready for 5 min: Nominated: a machine.";
     check(&failing(&starting, &node, 300), Attention, text);

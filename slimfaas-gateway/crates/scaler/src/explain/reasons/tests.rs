@@ -32,6 +32,15 @@ fn up(reason: Reason, scope: ReasonScope, term: ReasonTerm) -> UpReason {
 
 /// Returns a running function, for which the scaler has just listed these `reasons`.
 fn function(name: &str, spec: FunctionSpec, replicas: u32, reasons: &[UpReason]) -> Arc<Function> {
+    with_ready_replicas(name, spec, (replicas, replicas), reasons)
+}
+
+fn with_ready_replicas(
+    name: &str,
+    spec: FunctionSpec,
+    (ready, replicas): (u32, u32),
+    reasons: &[UpReason],
+) -> Arc<Function> {
     let decision = Decision {
         reasons: reasons.to_vec(),
         at: now(),
@@ -50,7 +59,10 @@ fn function(name: &str, spec: FunctionSpec, replicas: u32, reasons: &[UpReason])
         image: None,
         replicas_requested: replicas,
         autoscaler: None,
-        workload: WorkloadState::default(),
+        workload: WorkloadState {
+            replicas_routable: Some(ready),
+            ..WorkloadState::default()
+        },
         pods: Vec::new(),
     });
     let function = Arc::clone(&registry.view().functions()[0]);
@@ -220,6 +232,16 @@ async fn time_to_sleep_excludes_the_deadline_of_a_start() {
 
     let expected = "Up because it was woken or scaled up recently. Sleeps in 5 min unless called.";
     assert_eq!(text(&web, Callers), expected);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_replica_that_is_not_ready_stays_until_the_deadline_of_its_start() {
+    let term = ReasonTerm::Left(secs(600) + TIMEOUT);
+    let reasons = [up(Reason::RecentStart, ReasonScope::Group, term)];
+    let web = with_ready_replicas("web", FunctionSpec::default(), (0, 1), &reasons);
+
+    let text = text_of_group(&[web]);
+    assert!(text.ends_with("Sleeps in 15 min unless called."), "{text}");
 }
 
 fn reading_time() -> ReadingTime {

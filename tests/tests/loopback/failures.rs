@@ -188,7 +188,8 @@ fn reports_a_response_timeout() -> Result<()> {
         503,
         "response-timeout",
         Some("1"),
-        "the function did not answer within 1s",
+        "the function did not answer within 1s: queue long calls, or raise HttpTimeout in its \
+         annotation SlimFaas/Configuration",
     );
     assert!(
         begin.elapsed() >= Duration::from_secs(1),
@@ -335,7 +336,7 @@ fn reports_a_wake_timeout() -> Result<()> {
         503,
         "wake-timeout",
         Some("5"),
-        "the function did not become ready within 1s",
+        "the function did not become ready within 1s: run `slimfaas why` for the reason",
     );
     wait_for_rejection(&gateway, "wake-timeout")?;
     gateway.wait_for_log(r#"reason="wake-timeout" side=Gateway"#)?;

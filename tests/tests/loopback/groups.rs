@@ -454,7 +454,7 @@ fn commands_show_wake_and_stop_a_group() -> Result<()> {
     let kubernetes_only = r#"SlimFaas/SafeToStop: "true", SlimFaas/DrainSeconds: "60","#;
     let gateway = start(&[member("web", ""), member("worker", kubernetes_only)])?;
     wait_for(&gateway, "status", "shop.default   Asleep   0/2")?;
-    wait_for(&gateway, "status", "1 of 1 asleep")?;
+    wait_for(&gateway, "status", "1 of 1 group asleep")?;
     ensure!(!run(&gateway, "status")?.contains("REQUESTS/S"));
     wait_for(
         &gateway,

@@ -28,6 +28,9 @@ Examples:
 /// Files that mark a directory whose manifests must be rendered first.
 const TEMPLATE_MARKERS: [&str; 3] = ["Chart.yaml", "kustomization.yaml", "kustomization.yml"];
 
+const NOTHING_OPTED_IN: &str = "No workload is a function or a member of a group, so nothing \
+    would sleep. To preview the sleep of all of them, add --as-group.";
+
 /// The last line of a preview.
 const PREVIEW_LINK: &str =
     "A stop keeps only volume claims. docs/guides/groups.md describes stops and wakes.";
@@ -311,6 +314,9 @@ fn describe_report(report: &CheckReport, failure_count: usize) -> String {
     };
     text += &format!("{outcome}: {}.\n\n", describe_totals(report));
 
+    if report.installations + report.functions + report.members + report.jobs == 0 {
+        wrap(NOTHING_OPTED_IN, "", &mut text);
+    }
     for group in &report.groups {
         text += &describe_obstacles(group, &report.findings);
     }

@@ -206,7 +206,9 @@ pub enum Rejection {
         limit: u32,
     },
     /// The function did not become ready in time.
-    #[error("the function did not become ready within {after:?}")]
+    #[error(
+        "the function did not become ready within {after:?}: run `slimfaas why` for the reason"
+    )]
     WakeTimeout {
         /// The timeout that expired.
         after: Duration,
@@ -291,7 +293,10 @@ pub enum Rejection {
     #[error("no replica of the function accepts connections")]
     ConnectFailed,
     /// The function did not send a response head in time.
-    #[error("the function did not answer within {after:?}")]
+    #[error(
+        "the function did not answer within {after:?}: queue long calls, or raise HttpTimeout in \
+         its annotation SlimFaas/Configuration"
+    )]
     ResponseTimeout {
         /// The timeout that expired.
         after: Duration,

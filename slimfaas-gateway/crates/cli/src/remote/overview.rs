@@ -8,6 +8,7 @@ use slimfaas_api::group::GroupOverview;
 use slimfaas_api::stream::{
     Age, CallEdge, FunctionOverview, GatewayOverview, QueueOverview, StateEvent, StreamMessage,
 };
+use slimfaas_config::plural::counted;
 use slimfaas_model::access::caller::Access;
 use slimfaas_model::function::StoredPart;
 use slimfaas_model::resources::Resources;
@@ -86,7 +87,7 @@ fn group_table(mut groups: Vec<GroupOverview>) -> String {
         }
 
         let asleep = in_mode.iter().filter(|group| is_asleep(group)).count();
-        text += &format!("{asleep} of {} {sleep}", in_mode.len());
+        text += &format!("{asleep} of {} {sleep}", counted(in_mode.len(), "group"));
         let freed: Resources = in_mode.iter().map(|group| group.saved_requests).sum();
         if !freed.is_zero() {
             text += &format!(", which {free} {}", format_requests(freed));
@@ -327,7 +328,7 @@ pr-3    Awake    0/0     none                Why.
 pr-1    Asleep   0/0     0.25 CPU, 1.0 GiB   Why.
 pr-2    Asleep   0/0     0.5 CPU, 2.0 GiB    Why.
 
-2 of 3 asleep, which frees 0.75 CPU, 3.0 GiB.
+2 of 3 groups asleep, which frees 0.75 CPU, 3.0 GiB.
 `slimfaas report` has the history.
 ";
         assert_eq!(group_table(groups), expected);

@@ -204,7 +204,10 @@ async fn wait_for(
         }
 
         let progress = format!("{}: {}", status.title(), status.reason());
-        ensure!(clock::now() < deadline, "timed out waiting for {progress}");
+        ensure!(
+            clock::now() < deadline,
+            "timed out waiting for {progress} The request still applies."
+        );
         if progress != shown {
             note(&progress);
             shown = progress;

@@ -200,7 +200,11 @@ impl DependencyTask {
     }
 
     fn record_failure(&self, exit: &DependencyExit) {
-        let failure = StartFailure::new(FailureSeverity::Broken, "ProcessExited", &exit.status);
+        let message = format!(
+            "{}; the terminal of `slimfaas local up` has its output",
+            exit.status
+        );
+        let failure = StartFailure::new(FailureSeverity::Broken, "ProcessExited", &message);
         let mut failures = self.orchestrator.process_failures.lock();
         failures.insert(self.name.clone(), failure);
     }

@@ -440,21 +440,26 @@ impl CallerCounters {
     }
 }
 
-/// Names the rule by which `caller` is not internal to `function`.
+/// Names the rule by which `caller` is not internal to `function`, and the setting behind it.
 fn denial_rule(caller: &Caller, function: &FunctionId) -> &'static str {
     match caller {
         Caller::Pod { workload, .. } | Caller::Job { job: workload }
             if workload.namespace != function.namespace =>
         {
-            "other namespace"
+            "other namespace, and the target is private; SlimFaas/AllowedCallers can admit it"
         }
         Caller::Pod {
             trust: Trust::Untrusted,
             ..
-        } => "untrusted",
-        Caller::Pod { .. } | Caller::Job { .. } => "excluded",
+        } => "untrusted by its SlimFaas/DefaultTrust, and the target is private",
+        Caller::Pod { .. } | Caller::Job { .. } => {
+            "excluded by SlimFaas/ExcludeDeploymentsFromVisibilityPrivate"
+        }
         Caller::Page => "cross-site page",
-        Caller::Outside | Caller::Gateway | Caller::Operator => "external",
+        Caller::Outside | Caller::Gateway | Caller::Operator => {
+            "external, and the target is private; call it from a function, or change \
+             SlimFaas/DefaultVisibility"
+        }
     }
 }
 

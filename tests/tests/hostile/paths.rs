@@ -204,9 +204,8 @@ fn an_upgrade_to_http2_opens_no_tunnel() -> Result<()> {
             ["connection", "upgrade", "http2-settings"].map(|name| request.header(name))
         ))
     })?;
-    let lists = json!({ "SlimFaas/UpgradeProtocols": "h2c,H2C,echo/1" });
     let gateway = Fixed::new()
-        .function("f", format!("http://{}", backend.address), &lists)
+        .function("f", format!("http://{}", backend.address), &json!({}))
         .start()?;
     for upgrade in [
         "h2c",
@@ -234,7 +233,7 @@ fn an_upgrade_to_http2_opens_no_tunnel() -> Result<()> {
             );
         }
     }
-    for upgrade in ["websocket", "WebSocket", "echo/1"] {
+    for upgrade in ["websocket", "WebSocket"] {
         let request = format!(
             "GET /function/f/ HTTP/1.1\r\nHost: h\r\nConnection: upgrade\r\nUpgrade: {upgrade}\r\n\r\n"
         );

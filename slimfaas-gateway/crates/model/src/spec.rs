@@ -104,8 +104,6 @@ pub struct FunctionSpec {
     pub passive_networks: Vec<IpNetwork>,
     /// HTTP/1.1 connections are not reused after a request with a body.
     pub closes_after_body: bool,
-    /// Protocols besides WebSocket that clients may upgrade a connection to.
-    pub upgrade_protocols: Vec<String>,
     /// Location of the function's OpenAPI document.
     pub api_document: ApiDocumentPath,
     /// Settings for web applications.
@@ -420,7 +418,6 @@ impl Default for FunctionSpec {
             protocol: UpstreamProtocol::Http1,
             is_tcp: false,
             closes_after_body: false,
-            upgrade_protocols: Vec::new(),
             api_document: ApiDocumentPath::Usual,
             web: WebSpec::default(),
         }

@@ -258,27 +258,6 @@ fn read_short_list<T>(
     values
 }
 
-pub(super) fn upgrade_protocols(draft: &mut SpecDraft<'_>, annotation: AnnotationText<'_>) {
-    if annotation.is_oversized() {
-        report_oversized(draft, annotation, NO_ENTRIES);
-        return;
-    }
-
-    for name in entries(annotation.text) {
-        if name.eq_ignore_ascii_case("h2c") {
-            let message = "found h2c, inside of which requests would bypass all rules and \
-                           limits; the entry is skipped";
-            draft.problems.push(annotation.key, message);
-            continue;
-        }
-        if draft.spec.upgrade_protocols.len() == ENTRIES_MAX {
-            report_surplus(draft, annotation, ENTRIES_MAX);
-            break;
-        }
-        draft.spec.upgrade_protocols.push(name.to_owned());
-    }
-}
-
 /// Parses `SlimFaas/SubscribeEvents`: comma-separated event names, each with the optional prefixes
 /// `Public:` or `Private:`, and `Stored:`, in any order. Invalid and surplus entries are reported
 /// and skipped.

@@ -431,15 +431,6 @@ pub(super) const ANNOTATIONS: &[Annotation] = &[
         read: |draft, from| draft.spec.closes_after_body = draft.choice(from, BOOLEANS, true),
     },
     Annotation {
-        name: "SlimFaas/UpgradeProtocols",
-        allowed: "comma-separated names, without `h2c`",
-        default: "empty",
-        doc: "Protocols besides `websocket` that clients may upgrade a connection to. Requests \
-              for other upgrades are forwarded without them. Traffic on upgraded connections is \
-              neither checked nor limited.",
-        read: lists::upgrade_protocols,
-    },
-    Annotation {
         name: "SlimFaas/OpenApi",
         allowed: "a path, `none`",
         default: "tries the usual paths",

@@ -681,18 +681,6 @@ fn excluded_callers_are_names() {
 }
 
 #[test]
-fn upgrade_protocols_are_names_without_h2c() {
-    check(
-        &[("UpgradeProtocols", "SPDY/3.1, H2C,echo")],
-        |spec| spec.upgrade_protocols = ["SPDY/3.1", "echo"].map(str::to_owned).into(),
-        &[
-            "SlimFaas/UpgradeProtocols: found h2c, inside of which requests would bypass all \
-             rules and limits; the entry is skipped",
-        ],
-    );
-}
-
-#[test]
 fn reports_only_unknown_slimfaas_annotations() {
     check(
         &[("ReplicaMin", "1"), ("Image", "x")],

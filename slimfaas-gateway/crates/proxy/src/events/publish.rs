@@ -323,7 +323,7 @@ fn rewrite_for_subscribers(
     call: &EventCall<'_>,
     connection: &Connection,
 ) {
-    outbound::prepare(head, call.path_offset, connection.peer_header(), &[]);
+    outbound::prepare(head, call.path_offset, connection.peer_header());
     // A requested WebSocket upgrade is kept in the extensions.
     head.extensions.clear();
 }

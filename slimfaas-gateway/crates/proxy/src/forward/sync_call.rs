@@ -273,12 +273,10 @@ impl SyncCall {
             upgrade::remember_any(&mut outbound.head);
         }
 
-        let protocols = &self.authorized.function().spec.upgrade_protocols;
         outbound::prepare(
             &mut outbound.head,
             self.path_offset,
             connection.peer_header(),
-            protocols,
         );
         self.mount.announce(&mut outbound.head.headers);
         outbound.host = self.mount.preserved_host().cloned();

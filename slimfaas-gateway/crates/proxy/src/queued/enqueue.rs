@@ -252,7 +252,7 @@ fn rewrite_for_queue(
     function: &FunctionId,
     outcome: &mut RequestOutcome,
 ) {
-    outbound::prepare(head, path_offset, outcome.connection.peer_header(), &[]);
+    outbound::prepare(head, path_offset, outcome.connection.peer_header());
 
     let span = trace::begin_send(&mut outcome.trace, &function.name);
     for (name, value) in span.headers {

@@ -68,17 +68,11 @@ impl UpstreamResponse {
 }
 
 /// Rewrites the head for the function. `path_offset` is where the function's own path starts;
-/// `peer` is the client's address. Clients may upgrade the connection to WebSocket and to
-/// `upgrade_protocols`.
-pub(crate) fn prepare(
-    head: &mut request::Parts,
-    path_offset: usize,
-    peer: &HeaderValue,
-    upgrade_protocols: &[String],
-) {
+/// `peer` is the client's address. Clients may upgrade the connection to WebSocket.
+pub(crate) fn prepare(head: &mut request::Parts, path_offset: usize, peer: &HeaderValue) {
     let scan = HeaderScan::of(&head.headers);
     if scan.has_hop_by_hop {
-        upgrade::remember(head, upgrade_protocols);
+        upgrade::remember_websocket(head);
     }
     if head.version == Version::HTTP_2 {
         headers::join_cookies(&mut head.headers);

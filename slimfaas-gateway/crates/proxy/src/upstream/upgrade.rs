@@ -30,13 +30,20 @@ pub(crate) struct Tunnel {
     pub(crate) protocol: HeaderValue,
 }
 
-/// The only upgrade protocol that is allowed without an annotation.
-const WEBSOCKET: &str = "websocket";
-
-/// Stores the requested upgrade in the head's extensions, if it is exactly one protocol: WebSocket
-/// or one of `other_protocols`. Other requests are forwarded without the upgrade: with `h2c`,
+/// Accepts an upgrade to WebSocket. Other requests are forwarded without their upgrade: with `h2c`,
 /// requests in the tunnel would bypass all rules.
-pub(super) fn remember(head: &mut request::Parts, other_protocols: &[String]) {
+pub(super) fn remember_websocket(head: &mut request::Parts) {
+    remember(head, |name| name.eq_ignore_ascii_case("websocket"));
+}
+
+/// Accepts an upgrade to any protocol, for a client that may also connect to the pods. The optional
+/// upgrade to HTTP/2 is ignored, since it would keep the client on the gateway.
+pub(crate) fn remember_any(head: &mut request::Parts) {
+    remember(head, |name| !name.eq_ignore_ascii_case("h2c"));
+}
+
+/// Stores the requested upgrade in the head's extensions, if it is in one header and `allows` it.
+fn remember(head: &mut request::Parts, allows: fn(&str) -> bool) {
     if head.version != Version::HTTP_11 {
         return;
     }
@@ -45,29 +52,11 @@ pub(super) fn remember(head: &mut request::Parts, other_protocols: &[String]) {
         return;
     };
 
-    let is_allowed = protocol.to_str().is_ok_and(|name| {
-        name.eq_ignore_ascii_case(WEBSOCKET)
-            || other_protocols
-                .iter()
-                .any(|other| name.eq_ignore_ascii_case(other))
-    });
+    let is_allowed = protocol.to_str().is_ok_and(allows);
     let mut options = headers::list(&head.headers, header::CONNECTION);
     if is_allowed && options.any(|option| option.eq_ignore_ascii_case("upgrade")) {
         let requested = RequestedUpgrade(protocol.clone());
         head.extensions.insert(requested);
-    }
-}
-
-/// Accepts an upgrade to any protocol, for a client that may also connect to the pods. The optional
-/// upgrade to HTTP/2 is ignored, since it would keep the client on the gateway.
-pub(crate) fn remember_any(head: &mut request::Parts) {
-    let Some(protocol) = head.headers.get(header::UPGRADE) else {
-        return;
-    };
-
-    let name = String::from_utf8_lossy(protocol.as_bytes()).into_owned();
-    if !name.eq_ignore_ascii_case("h2c") {
-        remember(head, &[name]);
     }
 }
 

@@ -36,7 +36,6 @@ fn bad_values(key: &str) -> &'static [&'static str] {
         | "NoWake"
         | "SubscribeEvents"
         | "PathsStartWithVisibility"
-        | "UpgradeProtocols"
         | "UrlsPathStartWithVisibility"
         | "ExcludeDeploymentsFromVisibilityPrivate" => &[],
         // They override their older names even if invalid, with the same parser.

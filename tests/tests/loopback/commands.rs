@@ -80,8 +80,6 @@ fn commands_show_and_wake_functions() -> Result<()> {
     ensure!(waited >= Some(1000.0) && foreign >= waited, "{start}");
     run(&gateway, "wake slow")?;
     wait_for(&gateway, "logs slow", "starting")?;
-    wait_for(&gateway, "callers", "outside   default/shop")?;
-    wait_for(&gateway, "gateways", "Leader")?;
     wait_for(&gateway, "dashboard", "#token=")?;
     wait_for(&gateway, "completion zsh", "dead-letters")?;
     ensure!(

@@ -12,14 +12,8 @@ const TASKS: [(&str, &[&str]); 6] = [
         "Start and stop by hand",
         &["wake", "sleep", "restore-workloads"],
     ),
-    (
-        "Work with functions",
-        &["logs", "queue", "job", "publish", "callers"],
-    ),
-    (
-        "Look after an installation",
-        &["check", "test", "gateways", "store"],
-    ),
+    ("Work with functions", &["logs", "queue", "job", "publish"]),
+    ("Look after an installation", &["check", "test", "store"]),
     (
         "Run a gateway, or an example",
         &["local", "gateway", "example-function", "example-job"],

@@ -9,7 +9,7 @@ use serde_json::Value;
 use tabwriter::TabWriter;
 
 /// The content of a table cell without a value.
-pub(super) const EMPTY_CELL: &str = "-";
+const EMPTY_CELL: &str = "-";
 
 /// Spaces between the columns of a table.
 const COLUMN_GAP: usize = 3;

@@ -1,6 +1,6 @@
 //! The commands that address a running gateway: what the dashboard shows and does.
 //!
-//! `overview` lists functions, callers and gateways; `subject` explains, wakes and stops a
+//! `overview` lists functions and queues; `subject` explains, wakes and stops a
 //! function or a group; `function` prints logs; `queue`, `job` and `report` are the commands of
 //! those names.
 
@@ -65,10 +65,6 @@ pub(super) enum RemoteCommand {
     Queue(Remote<QueueArguments>),
     /// List the jobs, or start, inspect and stop their runs.
     Job(Remote<JobArguments>),
-    /// List who calls which function.
-    Callers(Remote<NoArguments>),
-    /// List the gateways, with their roles in the store.
-    Gateways(Remote<NoArguments>),
     /// Print a link to the dashboard; for a cluster, forward it until Ctrl-C.
     Dashboard(GatewayOptions),
 }
@@ -84,8 +80,6 @@ impl RemoteCommand {
             | Self::Logs(Remote { gateway, .. })
             | Self::Queue(Remote { gateway, .. })
             | Self::Job(Remote { gateway, .. })
-            | Self::Callers(Remote { gateway, .. })
-            | Self::Gateways(Remote { gateway, .. })
             | Self::Dashboard(gateway) => gateway,
         }
     }
@@ -128,14 +122,6 @@ pub(super) async fn run(command: RemoteCommand) -> Result<()> {
         RemoteCommand::Job(remote) => {
             let gateway = remote.gateway.connect().await?;
             job::run(remote.arguments, &gateway, &remote.output).await
-        }
-        RemoteCommand::Callers(remote) => {
-            let gateway = remote.gateway.connect().await?;
-            overview::list_callers(&gateway, &remote.output).await
-        }
-        RemoteCommand::Gateways(remote) => {
-            let gateway = remote.gateway.connect().await?;
-            overview::list_gateways(&gateway, &remote.output).await
         }
         RemoteCommand::Dashboard(options) => open_dashboard(&options).await,
     }

@@ -1,4 +1,4 @@
-//! The lists that come from the status stream: functions, queues, callers and gateways.
+//! The lists that come from the status stream: functions and queues.
 
 use std::time::Duration;
 
@@ -17,9 +17,7 @@ use slimfaas_model::status::FunctionState;
 use slimfaas_scaler::explain::span;
 
 use crate::connection::GatewayConnection;
-use crate::output::{
-    EMPTY_CELL, OutputOptions, cell, describe_missing_gateways, format_bytes, note, table,
-};
+use crate::output::{OutputOptions, cell, describe_missing_gateways, format_bytes, note, table};
 use crate::received::Received;
 
 type ReceivedFunction = Received<FunctionOverview<Received<QueueOverview>>>;
@@ -213,47 +211,6 @@ fn queue_row(name: String, queue: &QueueOverview) -> [String; 9] {
     ]
 }
 
-pub(super) async fn list_callers(
-    gateway: &GatewayConnection,
-    output: &OutputOptions,
-) -> Result<()> {
-    let edges = fetch_state(gateway).await?.edges;
-
-    let titles = ["CALLER", "FUNCTION", "REQUESTS/S", "ERROR RATIO", "LAST"];
-    output.list(&edges, titles, |edge| {
-        [
-            cell(&edge.source),
-            cell(&edge.target),
-            cell(&edge.requests_per_second),
-            cell(&edge.error_ratio),
-            format_age(edge.last_seconds),
-        ]
-    })
-}
-
-pub(super) async fn list_gateways(
-    gateway: &GatewayConnection,
-    output: &OutputOptions,
-) -> Result<()> {
-    let members = fetch_state(gateway).await?.gateways;
-
-    let titles = ["NAME", "ROLE", "BEHIND", "SILENT (S)", "STORE PROBLEMS"];
-    output.list(&members, titles, |member| {
-        let problems = if member.store_problems.is_empty() {
-            EMPTY_CELL.to_owned()
-        } else {
-            cell(&member.store_problems)
-        };
-        [
-            cell(&member.name),
-            member.role.to_string(),
-            cell(&member.behind),
-            cell(&member.silent_seconds),
-            problems,
-        ]
-    })
-}
-
 /// Returns the first event of the status stream, which is always a whole state.
 pub(super) async fn fetch_state(gateway: &GatewayConnection) -> Result<ReceivedState> {
     let message: StreamMessage<ReceivedState> = gateway.first_status_event().await?;
@@ -276,10 +233,6 @@ pub(super) async fn fetch_state(gateway: &GatewayConnection) -> Result<ReceivedS
         .functions
         .retain(|function| gateway.shows(&function.namespace));
     state.groups.retain(|group| gateway.shows(&group.namespace));
-    state.edges.retain(|edge| {
-        let (namespace, _name) = edge.target.split_once('/').unwrap_or_default();
-        gateway.shows(namespace)
-    });
     Ok(state)
 }
 

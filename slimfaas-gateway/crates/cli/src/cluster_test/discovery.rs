@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use slimfaas_kube_objects::collection::ApiExt as _;
 
 use super::environment::{
-    TestEnvironment, TestedGateway, TestedNode, disposable_storage_class, select_nodes,
+    TestEnvironment, TestedGateway, TestedNode, select_nodes, select_storage_class,
 };
 use super::plan::RUN_LABEL;
 use crate::cluster::{AGENTS, RemoteError, resource};
@@ -27,7 +27,8 @@ pub(super) struct TestSelection {
     #[arg(long, value_name = "NAME")]
     ingress_class: Option<String>,
     /// The class of the test's volume claim. By default that of the cluster, if it provisions and
-    /// deletes its volumes. The claim may bind any available volume of the class.
+    /// deletes its volumes. A class that you name may bind an available volume with the reclaim
+    /// policy Retain.
     #[arg(long, value_name = "NAME")]
     storage_class: Option<String>,
 }
@@ -46,13 +47,10 @@ pub(super) async fn discover(
         .iter()
         .filter_map(|node| TestedNode::of(node, &agents));
 
-    let storage_class = match &selection.storage_class {
-        Some(name) => Some(name.clone()),
-        None => {
-            let classes = resource("storage.k8s.io", "v1", "StorageClass");
-            disposable_storage_class(&list(client, classes, "").await?)
-        }
-    };
+    let classes = list(client, resource("storage.k8s.io", "v1", "StorageClass"), "").await?;
+    let volumes = list(client, resource("", "v1", "PersistentVolume"), "").await?;
+    let storage_class =
+        select_storage_class(selection.storage_class.as_deref(), &classes, &volumes)?;
 
     Ok(TestEnvironment {
         gateway,

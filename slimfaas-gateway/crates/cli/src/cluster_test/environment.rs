@@ -162,8 +162,44 @@ fn sample_nodes(mut nodes: Vec<TestedNode>) -> Result<Vec<TestedNode>, NodeSelec
     Ok(sample)
 }
 
-/// Returns the default StorageClass, unless a claim would take an existing volume or leave one behind.
-pub(super) fn disposable_storage_class(classes: &[Value]) -> Option<String> {
+/// The test's claim could bind a volume whose data Kubernetes would then delete.
+#[derive(Debug, PartialEq, thiserror::Error)]
+#[error(
+    "the test's claim could bind the available volume {0}, whose reclaim policy would then delete \
+     its data; pass another --storage-class, or none"
+)]
+pub(super) struct EndangeredVolume(pub(super) String);
+
+/// Returns the StorageClass of the test's claim. Only a class that the user has `named` may bind one
+/// of the existing `volumes`, and only if those keep their data.
+pub(super) fn select_storage_class(
+    named: Option<&str>,
+    classes: &[Value],
+    volumes: &[Value],
+) -> Result<Option<String>, EndangeredVolume> {
+    let Some(class) = named else {
+        let class = disposable_storage_class(classes);
+        return Ok(class.filter(|class| available_volumes(volumes, class).next().is_none()));
+    };
+
+    for volume in available_volumes(volumes, class) {
+        if volume["spec"]["persistentVolumeReclaimPolicy"] != "Retain" {
+            return Err(EndangeredVolume(text(&volume["metadata"]["name"])));
+        }
+    }
+    Ok(Some(class.to_owned()))
+}
+
+/// Returns the volumes that any claim of a class can bind.
+fn available_volumes<'a>(volumes: &'a [Value], class: &str) -> impl Iterator<Item = &'a Value> {
+    volumes.iter().filter(move |volume| {
+        let spec = &volume["spec"];
+        spec["claimRef"].is_null() && text(&spec["storageClassName"]) == class
+    })
+}
+
+/// Returns the default StorageClass, if it provisions and deletes its volumes.
+fn disposable_storage_class(classes: &[Value]) -> Option<String> {
     let class = classes.iter().find(|class| {
         class["metadata"]["annotations"]["storageclass.kubernetes.io/is-default-class"] == "true"
     })?;

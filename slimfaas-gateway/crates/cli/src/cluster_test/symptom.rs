@@ -12,8 +12,8 @@ pub(super) enum SkipReason {
     #[error("The ingress controller redirects plain HTTP, and the test does not use TLS.")]
     IngressRedirects,
     #[error(
-        "No default StorageClass provisions and deletes its volumes. With --storage-class, the test may \
-         take an available volume of that class."
+        "No default StorageClass would provision a new volume and delete it. With --storage-class, the \
+         test may take an available volume of that class."
     )]
     NoStorageClass,
     #[error(

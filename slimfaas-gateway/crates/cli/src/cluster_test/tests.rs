@@ -10,7 +10,8 @@ use slimfaas_model::service::StopBlocker;
 use super::diagnosis::{FailureEvidence, LikelyCause, diagnose};
 use super::discovery::read_gateway;
 use super::environment::{
-    NodeSelectionError, TestEnvironment, TestedNode, disposable_storage_class, select_nodes,
+    EndangeredVolume, NodeSelectionError, TestEnvironment, TestedNode, select_nodes,
+    select_storage_class,
 };
 use super::objects;
 use super::plan::{CheckId, CheckKind, TestPlan, WorkloadRole};
@@ -112,7 +113,34 @@ fn uses_only_a_default_storage_class_that_leaves_nothing_behind() {
             "provisioner": provisioner,
             "reclaimPolicy": policy,
         });
-        assert_eq!(disposable_storage_class(&[class]).as_deref(), expected);
+        let selected = select_storage_class(None, &[class], &[]).unwrap();
+        assert_eq!(selected.as_deref(), expected);
+    }
+}
+
+#[test]
+fn binds_an_existing_volume_only_by_consent_and_if_it_keeps_its_data() {
+    let annotations = json!({"storageclass.kubernetes.io/is-default-class": "true"});
+    let classes = [json!({"metadata": {"name": "disk", "annotations": annotations}})];
+    let disk = || Ok(Some("disk".to_owned()));
+    let refusal = || Err(EndangeredVolume("old".to_owned()));
+
+    for (named, class, policy, claim, expected) in [
+        (None, "disk", "Delete", None, Ok(None)),
+        (None, "disk", "Retain", None, Ok(None)),
+        (None, "other", "Delete", None, disk()),
+        (None, "disk", "Delete", Some("data"), disk()),
+        (Some("disk"), "disk", "Delete", None, refusal()),
+        (Some("disk"), "disk", "Recycle", None, refusal()),
+        (Some("disk"), "disk", "Retain", None, disk()),
+    ] {
+        let spec = json!({
+            "storageClassName": class,
+            "persistentVolumeReclaimPolicy": policy,
+            "claimRef": claim.map(|name| json!({"name": name})),
+        });
+        let volumes = [json!({"metadata": {"name": "old"}, "spec": spec})];
+        assert_eq!(select_storage_class(named, &classes, &volumes), expected);
     }
 }
 

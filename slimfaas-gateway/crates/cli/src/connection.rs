@@ -246,6 +246,18 @@ pub(super) fn encoded(name: &str) -> impl std::fmt::Display {
 
 /// In all requests, `subject` names what does not exist if the response is 404.
 impl GatewayConnection {
+    /// Returns a connection for a test that sends no request to a gateway.
+    #[cfg(all(test, feature = "kubernetes"))]
+    pub(super) fn unused() -> Self {
+        Self {
+            url: Uri::from_static(DEFAULT_URL),
+            token: None,
+            name: String::new(),
+            scope: None,
+            forwarding: JoinSet::new(),
+        }
+    }
+
     /// Returns the namespace to which `--namespace` limits names and lists.
     pub(super) fn scope(&self) -> Option<&str> {
         self.scope.as_deref()

@@ -171,8 +171,8 @@ impl LikelyCause {
                  node, and unset the chart's ignoreAgent. The agents' logs show failed reports."
             }
             Self::ImagePull => {
-                "The test copies no pull secret. Provide it in new namespaces, or select nodes that \
-                 have the image with --node, unless the gateway's pull policy is Always."
+                "Give the gateway a pull Secret of the type dockerconfigjson that you may read, or \
+                 select nodes that have the image with --node, unless its pull policy is Always."
             }
             Self::PodStart => {
                 "Resolve the problem that Kubernetes reports, raise --timeout, or choose another --node."

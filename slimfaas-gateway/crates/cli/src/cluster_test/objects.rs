@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::{Value, json};
 use slimfaas_config::annotations::{GROUP, RELAYED_CALLERS};
@@ -72,6 +73,22 @@ fn needs_label(role: WorkloadRole, served: &NamespaceLabel) -> bool {
         }
         _ => true,
     }
+}
+
+/// Returns the copy of a gateway's pull Secret for a namespace of the test. The older type
+/// `dockercfg` is left out, since OpenShift keeps the token of the gateway's ServiceAccount in it.
+pub(super) fn pull_secret_copy(secret: &Secret) -> Option<Value> {
+    if secret.type_.as_deref() != Some("kubernetes.io/dockerconfigjson") {
+        return None;
+    }
+
+    Some(json!({
+        "apiVersion": "v1",
+        "kind": "Secret",
+        "metadata": {"name": secret.metadata.name},
+        "type": secret.type_,
+        "data": secret.data,
+    }))
 }
 
 /// Returns the merge patch that makes a Namespace a group, which is always in this `mode`.
@@ -204,7 +221,6 @@ fn pod_spec(workload: &TestWorkload, environment: &TestEnvironment) -> Value {
         }
     }
 
-    // The Secrets are never copied, so they only exist if the cluster adds them to new namespaces.
     let secret_names = environment.gateway.pull_secret_names.iter();
     let pull_secrets: Vec<_> = secret_names.map(|name| json!({"name": name})).collect();
 

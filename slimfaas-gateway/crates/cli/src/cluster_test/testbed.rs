@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use futures::future::join_all;
 use http::Method;
-use k8s_openapi::api::core::v1::{Event, Namespace, Pod};
+use k8s_openapi::api::core::v1::{Event, Namespace, Pod, Secret};
 use kube::api::{DeleteParams, DynamicObject, ListParams, Patch, PatchParams, PostParams};
 use kube::{Api, Client, ResourceExt};
 use serde_json::Value;
@@ -29,6 +29,7 @@ use super::symptom::Symptom;
 use super::tunnel::{CallTarget, ClientTunnel};
 use crate::cluster::{AGENTS, resource};
 use crate::connection::{GatewayConnection, NotFound};
+use crate::output::{note, printable};
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -87,6 +88,32 @@ impl Testbed {
             self.create(&api, &namespace)
                 .await
                 .context("cannot create a namespace")?;
+        }
+
+        // The nodes may have the image, or the cluster may add the Secret to new namespaces.
+        for name in &self.environment.gateway.pull_secret_names {
+            if let Err(symptom) = self.copy_pull_secret(name).await {
+                note(&printable(&format!(
+                    "Continuing without a copy of the pull Secret {name}: {symptom}"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Copies a pull Secret of the gateway into the namespaces of this run.
+    async fn copy_pull_secret(&self, name: &str) -> StepResult {
+        let home = &self.environment.gateway.namespace;
+        let secrets = Api::<Secret>::namespaced(self.client.clone(), home);
+        let Some(copy) = objects::pull_secret_copy(&self.send(secrets.get(name)).await?) else {
+            return Ok(());
+        };
+
+        for namespace in objects::namespaces(&self.plan, &self.environment) {
+            let namespace = namespace["metadata"]["name"].as_str().unwrap_or_default();
+            let resource = resource("", "v1", "Secret");
+            let api = Api::namespaced_with(self.client.clone(), namespace, &resource);
+            self.create(&api, &copy).await?;
         }
         Ok(())
     }

@@ -1,7 +1,9 @@
 use std::collections::BTreeSet;
+use std::sync::mpsc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
+use kube::client::Body;
 use serde_json::{Value, json};
 use slimfaas_kube_objects::decode::Decode;
 use slimfaas_model::plan::PolicyConflict;
@@ -17,6 +19,8 @@ use super::objects;
 use super::plan::{CheckId, CheckKind, TestPlan, WorkloadRole};
 use super::report::{CheckOutcome, CheckRecord, FailedVerdict, TestReport};
 use super::symptom::{CallFailure, CallPath, SkipReason, Symptom};
+use super::testbed::Testbed;
+use crate::connection::GatewayConnection;
 
 const LABEL: (&str, &str) = ("SlimFaas__NamespaceLabel", "served=yes");
 const PORTS: (&str, &str) = ("SlimFaas__Services__Ports", "20000-21999");
@@ -336,4 +340,54 @@ fn the_report_omits_variables_and_secrets() {
         report.contains("slimfaas:1") && !report.contains("hunter2"),
         "{report}"
     );
+}
+
+/// Returns the requests with which a run prepares its namespaces, as their paths and bodies.
+async fn created_objects(pull_secret: Value) -> Vec<(String, Value)> {
+    let (sender, created) = mpsc::channel();
+    let server = tower::service_fn(move |request: http::Request<Body>| {
+        let sender = sender.clone();
+        let pull_secret = pull_secret.clone();
+        async move {
+            let path = request.uri().path().to_owned();
+            if path == "/api/v1/namespaces/slimfaas/secrets/hunter2" {
+                return http::Response::builder().body(pull_secret.to_string().into_bytes().into());
+            }
+
+            let body = request.into_body().collect_bytes().await.unwrap();
+            let object = serde_json::from_slice(&body).unwrap();
+            sender.send((path, object)).unwrap();
+            http::Response::builder().body(Body::from(body))
+        }
+    });
+
+    let environment = environment(&["a"]);
+    let plan = TestPlan::new(1, &environment);
+    let client = kube::Client::new(server, "default");
+    let gateway = GatewayConnection::unused();
+    let testbed = Testbed::new(client, gateway, environment, plan, Duration::from_secs(60));
+    testbed.create_namespaces().await.unwrap();
+    created.try_iter().collect()
+}
+
+#[tokio::test]
+async fn copies_the_credentials_of_the_registry_into_each_namespace() {
+    let mut secret = json!({
+        "apiVersion": "v1",
+        "kind": "Secret",
+        "metadata": {"name": "hunter2"},
+        "type": "kubernetes.io/dockerconfigjson",
+        "data": {".dockerconfigjson": "e30="},
+    });
+
+    let created = created_objects(secret.clone()).await;
+    let (namespaces, copies) = created.split_at(created.len() / 2);
+    for ((_, namespace), copy) in namespaces.iter().zip(copies) {
+        let name = namespace["metadata"]["name"].as_str().unwrap();
+        let path = format!("/api/v1/namespaces/{name}/secrets");
+        assert_eq!(*copy, (path, secret.clone()));
+    }
+
+    secret["type"] = json!("kubernetes.io/dockercfg");
+    assert_eq!(created_objects(secret).await, namespaces);
 }

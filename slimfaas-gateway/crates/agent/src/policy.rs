@@ -502,6 +502,10 @@ pub(crate) fn running_gateways(observed: &ObservedState) -> Vec<KnownGateway> {
     for installation in observed.authority.installations().keys() {
         let authority = namespaces.remove(installation).unwrap_or_default();
         for pod in observed.gateways_of(installation) {
+            // The chart's hooks share the gateways' ServiceAccount, but serve nothing.
+            if &*pod.owner.kind == "Job" {
+                continue;
+            }
             let Some(address) = pod.address else { continue };
             gateways.push(KnownGateway {
                 namespace: Arc::clone(&installation.namespace),

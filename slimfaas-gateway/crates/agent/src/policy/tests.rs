@@ -147,6 +147,19 @@ fn replan(observed: &mut ObservedState, policy: &mut NodePolicy) -> Work {
 }
 
 #[test]
+fn a_job_with_the_account_of_the_gateways_gets_no_reports() {
+    for (kind, expected) in [("StatefulSet", 1), ("Job", 0)] {
+        let mut observed = node();
+        let mut pod = pod(1, ["n2", "shop", "faas"], json!({}));
+        pod.owner.kind = kind.into();
+        pod.address = Some(SocketAddr::from(([10, 0, 0, 1], 5000)));
+        put(&mut observed, 1, pod);
+
+        assert_eq!(running_gateways(&observed).len(), expected, "{kind}");
+    }
+}
+
+#[test]
 fn guard_lasts_as_long_as_the_cgroup() {
     let mut observed = node();
     add(&mut observed, 10, ["n1", "shop", "orders"], private());

@@ -36,7 +36,8 @@ pub const OUTCOME_PREFIX: &str = "wish.";
 /// Start of the outcome of a wish that has no effect. The reason follows.
 pub const REJECTED: &str = "rejected: ";
 
-/// Maximum number of wishes that count in a namespace.
+/// Maximum number of holds that count in a namespace, and of other wishes. A hold has a later time
+/// than a wake, so holds would displace all wakes from a common limit.
 const WISHES_MAX: usize = 100;
 
 /// Length at which a wish is truncated, in bytes. Valid ones are shorter.
@@ -65,25 +66,35 @@ impl NamespaceWishes {
         }
         wishes.sort_by_cached_key(|(_, text)| Reverse(Wish::parse(text).map(|wish| wish.time)));
 
+        let (holds, others): (Vec<_>, Vec<_>) = wishes
+            .into_iter()
+            .partition(|(_, text)| parse_hold(text).is_some());
+        let mut by_key: BTreeMap<_, _> = holds.into_iter().take(WISHES_MAX).collect();
+        by_key.extend(others.into_iter().take(WISHES_MAX));
+
         Some(Self {
             uid: object.metadata.uid?.into(),
             namespace: object.metadata.namespace?.into(),
-            by_key: wishes.into_iter().take(WISHES_MAX).collect(),
+            by_key,
         })
     }
 
-    /// Returns whether a hold with this `key` would count without displacing a wish whose time is
-    /// after `now`, in Unix seconds.
+    /// Returns whether a hold with this `key` would count without displacing one that ends after
+    /// `now`, in Unix seconds.
     pub fn has_room_for(&self, key: &str, now: i64) -> bool {
-        let wishes = self.by_key.values().filter_map(|text| Wish::parse(text));
-        let pending = wishes.filter(|wish| wish.time.timestamp() > now).count();
-        pending < WISHES_MAX || self.by_key.contains_key(key)
+        let holds = self.by_key.values().filter_map(|text| parse_hold(text));
+        let pending = holds.filter(|hold| hold.time.timestamp() > now).count();
+        pending < WISHES_MAX || self.hold(key).is_some()
     }
 
     /// Returns the wish with this `key`, if it is a hold.
     pub fn hold(&self, key: &str) -> Option<Wish> {
-        Wish::parse(self.by_key.get(key)?).filter(|wish| wish.verb == WishVerb::Hold)
+        parse_hold(self.by_key.get(key)?)
     }
+}
+
+fn parse_hold(text: &str) -> Option<Wish> {
+    Wish::parse(text).filter(|wish| wish.verb == WishVerb::Hold)
 }
 
 /// Returns the outcome of a wish in the data of a `status`, or `None` if the status is older.
@@ -122,6 +133,21 @@ mod tests {
     }
 
     #[test]
+    fn holds_do_not_crowd_out_a_wake() {
+        let mut data = json!({"group.shop": "wake at 2027-01-01T00:00:00Z"});
+        for number in 0..=WISHES_MAX {
+            data[format!("group.{number}")] = json!("awake until 2027-01-04T18:00:00Z");
+        }
+        let object = json!({"metadata": {"namespace": "shop", "uid": "u"}, "data": data});
+
+        let wishes = NamespaceWishes::of(decoded(&object)).unwrap();
+
+        assert_eq!(wishes.by_key.len(), WISHES_MAX + 1);
+        assert!(wishes.by_key.contains_key("group.shop"));
+        assert!(!wishes.has_room_for("group.shop", 0));
+    }
+
+    #[test]
     fn old_and_invalid_wishes_do_not_crowd_out_a_hold() {
         let mut data = json!({"group.shop": "awake until 2027-01-04T18:00:00Z"});
         for number in 0..WISHES_MAX - 10 {
@@ -132,7 +158,7 @@ mod tests {
 
         let wishes = NamespaceWishes::of(decoded(&object)).unwrap();
 
-        assert_eq!(wishes.by_key.len(), WISHES_MAX);
+        assert_eq!(wishes.by_key.len(), WISHES_MAX + 1);
         assert!(wishes.by_key["a0"].len() <= WISH_BYTES_MAX);
         assert!(wishes.hold("group.shop").is_some());
         assert!(wishes.hold("function.0").is_none());

@@ -189,7 +189,7 @@ fn the_plugin_finds_the_installation_of_an_applications_namespace() -> Result<()
     in_shop("wake app --for 1d --timeout 2m")?;
     wait("the log", TIMEOUT, || in_shop("logs app").map(Some))?;
 
-    let refused = in_shop("status --token-file /dev/null").unwrap_err();
+    let refused = in_shop("logs app --token-file /dev/null").unwrap_err();
     ensure!(refused.to_string().contains("must name"), "{refused}");
 
     let ambiguous = plugin("why app").unwrap_err().to_string();

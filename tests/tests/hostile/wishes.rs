@@ -192,6 +192,8 @@ fn the_command_line_names_an_unfinished_uninstall_and_a_stale_status() -> Result
     user.slimfaas(&["wake", "web", "--no-wait"])?;
     let why = user.slimfaas(&["why", "app", "--output=json"])?;
     ensure!(why.contains("Held awake"), "{why}");
+    let status = user.slimfaas(&["status"])?;
+    ensure!(status.contains("group/app"), "{status}");
 
     let marker = "slimfaas.io/uninstalling";
     let annotate = ["-n", "slimfaas", "annotate", "statefulset/slimfaas"];

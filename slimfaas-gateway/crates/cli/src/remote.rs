@@ -91,10 +91,7 @@ pub(super) struct NoArguments;
 /// Connects to the gateway that a command selects, and runs the command.
 pub(super) async fn run(command: RemoteCommand) -> Result<()> {
     match command {
-        RemoteCommand::Status(remote) => {
-            let gateway = remote.gateway.connect().await?;
-            overview::list_functions(&gateway, &remote.output).await
-        }
+        RemoteCommand::Status(remote) => subject::list(&remote.gateway, &remote.output).await,
         RemoteCommand::Report(mut remote) => {
             // It only reads, and the quick start runs it in a clone, which has a local manifest.
             if let LocalGateway::Stopped | LocalGateway::InvalidManifest = remote.gateway.local {

@@ -27,6 +27,9 @@ pub const VALID_UNTIL: &str = "validUntil";
 /// Key of the status with the cause and the remedy, while the namespace exceeds its budget.
 pub const NOT_EVALUABLE: &str = "notEvaluable";
 
+/// Key of the status while it has no room for all states.
+pub const TRUNCATED: &str = "truncated";
+
 /// Key of the status with the savings of the namespace, as of its last write.
 pub const REPORT: &str = "report";
 

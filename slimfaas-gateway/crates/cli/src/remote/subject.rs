@@ -1,4 +1,4 @@
-//! `slimfaas why`, `wake` and `sleep`, whose subject is a function or a group.
+//! `slimfaas status`, `why`, `wake` and `sleep`, whose subjects are functions and groups.
 
 mod channel;
 mod hold;
@@ -80,6 +80,15 @@ enum SubjectStatus {
 enum ScaleGoal {
     Awake,
     Asleep,
+}
+
+/// Lists all groups and functions that the user may see.
+pub(super) async fn list(options: &GatewayOptions, output: &OutputOptions) -> Result<()> {
+    match CommandChannel::open(options, "").await? {
+        CommandChannel::Http(gateway) => super::overview::list_functions(&gateway, output).await,
+        #[cfg(feature = "kubernetes")]
+        CommandChannel::Namespace(channel) => channel.list(output).await,
+    }
 }
 
 pub(super) async fn explain(

@@ -14,8 +14,8 @@ use serde_json::{Value, json};
 use slimfaas_kube_objects::client::{NOT_FOUND, RequestError};
 use slimfaas_kube_objects::object::{NAME_MAX, Uid};
 use slimfaas_kube_objects::wishes::{
-    NOT_EVALUABLE, OUTCOME_PREFIX, REJECTED, REPORT, STATUS, UPDATED, VALID_UNTIL, WISHES,
-    outcome_in,
+    NOT_EVALUABLE, OUTCOME_PREFIX, REJECTED, REPORT, STATUS, TRUNCATED, UPDATED, VALID_UNTIL,
+    WISHES, outcome_in,
 };
 use slimfaas_model::scaling::wish::{
     CLOCK_TOLERANCE, Wish, WishVerb, is_hold_in_force, subject_key,
@@ -316,7 +316,7 @@ impl StatusWriter<'_> {
             let state = state.ok_or(RequestError::Outdated)?;
             bytes += key.len() + state.len();
             if bytes > STATES_BYTES_MAX {
-                data.insert("truncated".to_owned(), "true".to_owned());
+                data.insert(TRUNCATED.to_owned(), "true".to_owned());
                 break;
             }
             data.insert(key, state);

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use slimfaas_api::group::{GroupSummary, MemberOverview, SleepAccepted};
 use slimfaas_kube_objects::client::{FORBIDDEN, NOT_FOUND, with_timeout};
 use slimfaas_kube_objects::wishes::{
-    NOT_EVALUABLE, REJECTED, STATUS, UPDATED, VALID_UNTIL, WISHES, outcome_in,
+    NOT_EVALUABLE, REJECTED, STATUS, TRUNCATED, UPDATED, VALID_UNTIL, WISHES, outcome_in,
 };
 use slimfaas_model::scaling::wish::{Wish, WishVerb, is_hold_in_force, subject_key};
 use slimfaas_platform::clock;
@@ -21,7 +21,8 @@ use slimfaas_platform::clock;
 use super::{CommandChannel, POLL_INTERVAL, SubjectKind, SubjectVerb, described};
 use crate::cluster::{RemoteCluster, RemoteError};
 use crate::connection::{GatewayOptions, NotFound};
-use crate::output::{note, printable};
+use crate::output::{OutputOptions, note, printable, table};
+use crate::remote::subject::GROUP_PREFIX;
 
 /// Maximum wait for the outcome of a wish. It covers the election of a new leader.
 const OUTCOME_TIMEOUT: Duration = Duration::from_secs(60);
@@ -94,13 +95,7 @@ impl NamespaceChannel {
         let name = name
             .strip_suffix(&format!(".{}", self.namespace))
             .unwrap_or(name);
-        let status = self.read(STATUS).await?;
-        if let Some(cause) = status.get(NOT_EVALUABLE) {
-            bail!(
-                "the namespace is not evaluable, and stays awake: {}",
-                printable(cause)
-            );
-        }
+        let status = self.read_states().await?;
 
         let found = match kind {
             SubjectKind::Function => self.find_function(&status, name),
@@ -130,11 +125,23 @@ impl NamespaceChannel {
         })
     }
 
+    /// Prints the groups and the functions of the namespace. As with a gateway, the JSON has the
+    /// members of the groups among the functions.
+    pub(in crate::remote::subject) async fn list(&self, output: &OutputOptions) -> Result<()> {
+        let status = self.read_states().await?;
+        if status.contains_key(TRUNCATED) {
+            note(&format!("{STATUS} has no room for all workloads."));
+        }
+
+        let states = NamespaceStates::of(&status);
+        let members = states.groups.iter().flat_map(|group| &group.members);
+        let workloads: Vec<_> = members.chain(&states.functions).collect();
+        output.print(&workloads, || states.table())
+    }
+
     pub(super) async fn groups(&self) -> Result<Vec<String>> {
         let status = self.read(STATUS).await?;
-        let groups = status
-            .values()
-            .filter_map(|text| serde_json::from_str::<GroupSummary>(text).ok());
+        let groups = NamespaceStates::of(&status).groups.into_iter();
         let names = groups.map(|group| format!("{}.{}", group.name, self.namespace));
         Ok(names.collect())
     }
@@ -219,10 +226,99 @@ impl NamespaceChannel {
         bail!("no gateway has answered the wish; ask an administrator to run `slimfaas check`")
     }
 
+    /// Reads the status, and fails if it lacks the states.
+    async fn read_states(&self) -> Result<BTreeMap<String, String>> {
+        let status = self.read(STATUS).await?;
+        if let Some(cause) = status.get(NOT_EVALUABLE) {
+            bail!(
+                "the namespace is not evaluable, and stays awake: {}",
+                printable(cause)
+            );
+        }
+        Ok(status)
+    }
+
     async fn read(&self, name: &str) -> Result<BTreeMap<String, String>> {
         let object = with_timeout(self.api.get(name))
             .await
             .map_err(|error| anyhow!("failed to read {name}: {}", error.message()))?;
         Ok(object.data.unwrap_or_default())
+    }
+}
+
+/// The groups in the status of a namespace, and the functions outside of them.
+struct NamespaceStates {
+    groups: Vec<GroupSummary>,
+    functions: Vec<MemberOverview>,
+}
+
+impl NamespaceStates {
+    fn of(status: &BTreeMap<String, String>) -> Self {
+        let mut groups = Vec::new();
+        let mut functions = Vec::new();
+        for text in status.values() {
+            if let Ok(group) = serde_json::from_str(text) {
+                groups.push(group);
+            } else if let Ok(function) = serde_json::from_str(text) {
+                functions.push(function);
+            }
+        }
+        Self { groups, functions }
+    }
+
+    fn table(&self) -> String {
+        let groups = self.groups.iter().map(|group| {
+            let members = group.members.iter();
+            let ready = members.filter(|member| member.number_ready > 0).count();
+            [
+                format!("{GROUP_PREFIX}{}", group.name),
+                group.state.to_string(),
+                format!("{ready}/{}", group.members.len()),
+                group.reason.clone(),
+            ]
+        });
+        let functions = self.functions.iter().map(|function| {
+            [
+                function.name.clone(),
+                function.state.to_string(),
+                format!("{}/{}", function.number_ready, function.number_requested),
+                function.reason.clone(),
+            ]
+        });
+        table(
+            ["NAME", "STATE", "READY", "REASON"],
+            groups.chain(functions),
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lists_the_groups_and_the_functions_of_a_status() {
+        let workload = |name| {
+            json!({
+                "Name": name, "State": "Awake", "Reason": "In use.",
+                "NumberReady": 1, "NumberRequested": 2, "Failing": false,
+            })
+        };
+        let group = json!({
+            "Name": "shop", "Phase": "Awake", "State": "Awake", "Reason": "Held awake.",
+            "Members": [workload("web")], "Advice": [],
+        });
+        let status = BTreeMap::from([
+            ("function.orders".to_owned(), workload("orders").to_string()),
+            ("group.shop".to_owned(), group.to_string()),
+            (UPDATED.to_owned(), "2027-01-01T00:00:00Z".to_owned()),
+        ]);
+
+        let expected = "\
+NAME         STATE   READY   REASON
+group/shop   Awake   1/1     Held awake.
+orders       Awake   1/2     In use.
+";
+        assert_eq!(NamespaceStates::of(&status).table(), expected);
     }
 }

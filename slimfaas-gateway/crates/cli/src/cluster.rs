@@ -274,6 +274,8 @@ impl RemoteCluster {
             let api = Api::all_with(self.client.clone(), &resource);
             found.add(&resource, list(api, labels).await?);
         }
+        let options = manifests::option_references(&found.objects);
+        self.add_referenced(options, &mut found).await?;
 
         // A rule of any namespace can name a Service. Without Istio, a user with a Role is denied
         // this list too, which deserves no warning.

@@ -4,8 +4,9 @@
 //! gateway would. `placement` finds annotations that a gateway would not see, `installation`
 //! examines the gateways and agents, and `permissions` their RBAC. `groups` describes the effect of
 //! each group, and `relays` that of meshes and load balancers. `network_policies` prints the
-//! policies that a closed namespace needs. All read the objects from `inventory`. Before them,
-//! `stream` parses manifests, and `schema` finds the objects that they could not read.
+//! policies that a closed namespace needs. All read the objects from `inventory`, and those of
+//! a container's environment from `variables`. Before them, `stream` parses manifests, and `schema`
+//! finds the objects that they could not read.
 
 mod finding;
 mod functions;
@@ -21,6 +22,7 @@ mod placement;
 mod relays;
 mod schema;
 mod stream;
+mod variables;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -163,11 +165,31 @@ impl Examination {
     }
 }
 
+/// Returns the ConfigMaps from which the gateways among `objects` take options.
+pub(crate) fn option_references(objects: &[Value]) -> BTreeSet<DataReference> {
+    let mut references = BTreeSet::new();
+    for object in objects {
+        let Some(gateway) = Gateway::of(object, objects, &BTreeMap::new(), &mut Vec::new()) else {
+            continue;
+        };
+        for (kind, name) in gateway.option_sources() {
+            if kind == "ConfigMap" {
+                references.insert(DataReference {
+                    kind,
+                    namespace: gateway.account.namespace.to_string(),
+                    name: name.to_owned(),
+                });
+            }
+        }
+    }
+    references
+}
+
 /// Returns the custom kinds that the gateways among `objects` scale.
 pub(crate) fn custom_kinds(objects: &[Value]) -> BTreeSet<CustomKind> {
     objects
         .iter()
-        .filter_map(|object| Gateway::of(object, &BTreeMap::new(), |_, _| {}, &mut Vec::new()))
+        .filter_map(|object| Gateway::of(object, objects, &BTreeMap::new(), &mut Vec::new()))
         .flat_map(|gateway| gateway.config.workload_kinds)
         .collect()
 }
@@ -176,7 +198,7 @@ pub(crate) fn custom_kinds(objects: &[Value]) -> BTreeSet<CustomKind> {
 pub(crate) fn policy_kinds(objects: &[Value]) -> BTreeSet<PluginPolicyKind> {
     let kinds: BTreeSet<_> = objects
         .iter()
-        .filter_map(|object| Gateway::of(object, &BTreeMap::new(), |_, _| {}, &mut Vec::new()))
+        .filter_map(|object| Gateway::of(object, objects, &BTreeMap::new(), &mut Vec::new()))
         .flat_map(|gateway| gateway.config.policy_kinds)
         .collect();
     if kinds.is_empty() {

@@ -12,6 +12,7 @@ use slimfaas_kube_objects::namespaces::NamespaceSelection;
 
 use super::finding::Finding;
 use super::manifest::{namespace, template};
+use super::variables::{VariableSources, variable_sources};
 
 /// The labels of each Namespace.
 pub(super) type NamespaceLabels = BTreeMap<String, BTreeMap<String, String>>;
@@ -28,11 +29,11 @@ pub(super) struct Gateway {
 
 impl Gateway {
     /// Recognizes a gateway, and validates the options that its manifest contains. `labels` has the
-    /// labels of the known Namespaces, and `resolve` adds the options from ConfigMaps.
+    /// labels of the known Namespaces, and the ConfigMaps among `objects` may have further options.
     pub(super) fn of(
         object: &Value,
+        objects: &[Value],
         labels: &NamespaceLabels,
-        resolve: impl FnOnce(&mut Container, &mut Vec<Finding>),
         findings: &mut Vec<Finding>,
     ) -> Option<Self> {
         let pod = template(object)?.spec?;
@@ -40,7 +41,7 @@ impl Gateway {
         let mut container = containers
             .find(|container| runs_gateway(container))?
             .clone();
-        resolve(&mut container, findings);
+        VariableSources::among(objects, namespace(object)).resolve(&mut container);
         let config = load_config(object, &container, findings)?;
 
         let account_name = pod.service_account_name.as_deref().unwrap_or("default");
@@ -64,6 +65,14 @@ impl Gateway {
             config,
             account,
         })
+    }
+
+    /// Returns the kind and the name of each object from which the gateway takes variables.
+    pub(super) fn option_sources(&self) -> impl Iterator<Item = (&'static str, &str)> {
+        let containers = self.pod.containers.iter();
+        containers
+            .filter(|container| runs_gateway(container))
+            .flat_map(variable_sources)
     }
 
     pub(super) fn namespaces(&self) -> impl Iterator<Item = &str> {

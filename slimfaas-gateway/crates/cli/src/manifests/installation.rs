@@ -8,11 +8,12 @@ use slimfaas_kube_objects::installation::{INSTALLATION_LABEL, NAMESPACE_LABEL, d
 use slimfaas_kubernetes::OwnPod;
 use slimfaas_model::access::visibility::Trust;
 
-use super::finding::Finding;
+use super::finding::{Finding, Severity};
 use super::gateway::Gateway;
 use super::inventory::Inventory;
 use super::manifest::{is_function, items, name, namespace, pod_labels, template, typed};
 use super::relays;
+use super::variables::VariableSources;
 
 /// The label with the Pod Security level that a Namespace enforces.
 const POD_SECURITY: &str = "pod-security.kubernetes.io/enforce";
@@ -34,6 +35,7 @@ const PROXY_IMAGES: [&str; 11] = [
 
 pub(super) fn examine(inventory: &Inventory, findings: &mut Vec<Finding>) {
     for gateway in &inventory.gateways {
+        examine_option_sources(inventory, gateway, findings);
         examine_replicas(inventory, &gateway.object, findings);
         examine_storage(inventory, gateway, findings);
         examine_declaration(inventory, gateway, findings);
@@ -55,6 +57,25 @@ pub(super) fn examine(inventory: &Inventory, findings: &mut Vec<Finding>) {
                            caller, so they can call private functions; annotate its pods with \
                            SlimFaas/DefaultTrust: Untrusted";
             findings.push(Finding::error(object, message));
+        }
+    }
+}
+
+/// Names the objects whose options the other rules do not see.
+fn examine_option_sources(inventory: &Inventory, gateway: &Gateway, findings: &mut Vec<Finding>) {
+    let sources = VariableSources::among(&inventory.objects, &gateway.account.namespace);
+    for (kind, name) in gateway.option_sources() {
+        if kind == "Secret" {
+            let message = format!(
+                "its options in the Secret {name} were not examined, since findings quote values; \
+                 the check assumes their defaults"
+            );
+            findings.push(Finding::new(Severity::Note, &gateway.object, message));
+        } else if !inventory.is_cluster() && sources.config_map(name).is_empty() {
+            let message = format!(
+                "its options in the ConfigMap {name} were not examined; add it to the manifests"
+            );
+            findings.push(Finding::warning(&gateway.object, message));
         }
     }
 }

@@ -2,10 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use k8s_openapi::ByteString;
-use k8s_openapi::api::core::v1::{
-    Container, EnvFromSource, EnvVar, EnvVarSource, SecretKeySelector,
-};
+use k8s_openapi::api::core::v1::Container;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::{Value, json};
 use slimfaas_config::annotations;
@@ -24,8 +21,9 @@ use super::finding::{Finding, Severity};
 use super::gateway::{Gateway, NamespaceLabels};
 use super::manifest::{
     convert_types, is_scalable, items, kind, name, namespace, pod_labels, pod_template,
-    slimfaas_annotations, template, text, typed,
+    slimfaas_annotations, template, text, title, typed,
 };
+use super::variables::{VariableSources, variable_sources};
 
 /// The source of the objects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,7 +79,7 @@ fn namespace_metadata(objects: &[Value], groups: NamespaceGroups) -> BTreeMap<St
     }
 
     let policies = objects.iter().filter_map(|object| {
-        let gateway = Gateway::of(object, &NamespaceLabels::new(), |_, _| {}, &mut Vec::new())?;
+        let gateway = Gateway::of(object, objects, &NamespaceLabels::new(), &mut Vec::new())?;
         gateway.config.namespace_policy
     });
     for policy in policies {
@@ -97,10 +95,12 @@ fn namespace_metadata(objects: &[Value], groups: NamespaceGroups) -> BTreeMap<St
         .iter()
         .any(|object| is_scalable(object) && !annotations::is_infrastructure(&pod_labels(object)));
     for object in objects {
-        // A listing of one namespace includes the gateways, agents and rules of others.
+        // A listing of one namespace includes the gateways, their options, agents and rules of others.
         let namespace = namespace(object);
-        let is_infrastructure = matches!(kind(object), "ServiceAccount" | "DestinationRule")
-            || annotations::is_infrastructure(&pod_labels(object));
+        let is_infrastructure = matches!(
+            kind(object),
+            "ServiceAccount" | "ConfigMap" | "DestinationRule"
+        ) || annotations::is_infrastructure(&pod_labels(object));
         // A lone pod in another namespace than the application's, such as a client, is no group.
         let is_bystander = has_application && matches!(kind(object), "Pod" | "Namespace");
         if namespace.is_empty() || is_infrastructure || is_bystander {
@@ -138,11 +138,15 @@ impl Inventory {
         // A check of one namespace ignores the gateways that do not serve it, and their findings.
         let checks_one_namespace = !namespace.is_empty();
         if origin == Origin::Cluster && checks_one_namespace {
-            objects.retain(|object| {
-                let mut ignored_findings = Vec::new();
-                let gateway = Gateway::of(object, &labels, |_, _| {}, &mut ignored_findings);
-                gateway.is_none_or(|gateway| gateway.serves(namespace))
-            });
+            let mut foreign = BTreeSet::new();
+            for object in &objects {
+                if let Some(gateway) = Gateway::of(object, &objects, &labels, &mut Vec::new())
+                    && !gateway.serves(namespace)
+                {
+                    foreign.insert(title(object));
+                }
+            }
+            objects.retain(|object| !foreign.contains(&title(object)));
         }
 
         let namespaces = namespaces
@@ -161,16 +165,10 @@ impl Inventory {
         };
         inventory.index_objects(0);
 
-        let gateways = inventory.objects.iter().filter_map(|object| {
-            let resolve = |container: &mut Container, findings: &mut Vec<Finding>| {
-                // A cluster's ConfigMaps are not listed.
-                if origin == Origin::Manifests {
-                    warn_of_absent_options(object, container, &inventory, findings);
-                    inventory.resolve_variables(self::namespace(object), container);
-                }
-            };
-            Gateway::of(object, &labels, resolve, findings)
-        });
+        let objects = &inventory.objects;
+        let gateways = objects
+            .iter()
+            .filter_map(|object| Gateway::of(object, objects, &labels, findings));
         inventory.gateways = gateways.collect();
         inventory
     }
@@ -309,86 +307,11 @@ impl Inventory {
             .find(|gateway| gateway.serves(namespace))
     }
 
-    /// Copies the values that a container takes from ConfigMaps and Secrets into its `env`. A value
-    /// from a Secret keeps a `secretKeyRef`, which keeps it out of all messages.
+    /// Resolves the variables of a container. Most have no source, and need no search for it.
     pub(super) fn resolve_variables(&self, namespace: &str, container: &mut Container) {
-        let env = container.env.get_or_insert_default();
-        for variable in env.iter_mut() {
-            let Some(source) = &variable.value_from else {
-                continue;
-            };
-            if let Some(key) = &source.secret_key_ref {
-                variable.value = self.secret(namespace, &key.name).remove(&key.key);
-            } else if let Some(key) = &source.config_map_key_ref {
-                variable.value = self.config_map(namespace, &key.name).remove(&key.key);
-            }
+        if !variable_sources(container).is_empty() {
+            VariableSources::among(self.in_namespace(namespace), namespace).resolve(container);
         }
-
-        // `env` takes precedence, and then the last source.
-        for source in container.env_from.iter().flatten().rev() {
-            for imported in self.imported_variables(namespace, source) {
-                if env.iter().all(|variable| variable.name != imported.name) {
-                    env.push(imported);
-                }
-            }
-        }
-    }
-
-    fn imported_variables(&self, namespace: &str, source: &EnvFromSource) -> Vec<EnvVar> {
-        let (values, value_from) = match (&source.secret_ref, &source.config_map_ref) {
-            (Some(secret), _) => {
-                let marker = EnvVarSource {
-                    secret_key_ref: Some(SecretKeySelector::default()),
-                    ..EnvVarSource::default()
-                };
-                (self.secret(namespace, &secret.name), Some(marker))
-            }
-            (None, Some(map)) => (self.config_map(namespace, &map.name), None),
-            (None, None) => return Vec::new(),
-        };
-
-        let prefix = source.prefix.as_deref().unwrap_or_default();
-        values
-            .into_iter()
-            .map(|(key, value)| EnvVar {
-                name: format!("{prefix}{key}"),
-                value: Some(value),
-                value_from: value_from.clone(),
-            })
-            .collect()
-    }
-
-    fn config_map(&self, namespace: &str, wanted: &str) -> BTreeMap<String, String> {
-        self.entries("ConfigMap", namespace, wanted, "data")
-            .map(|(key, value)| (key.clone(), text(value).to_owned()))
-            .collect()
-    }
-
-    fn secret(&self, namespace: &str, wanted: &str) -> BTreeMap<String, String> {
-        let mut values = BTreeMap::new();
-        for (key, encoded) in self.entries("Secret", namespace, wanted, "data") {
-            if let Some(ByteString(bytes)) = typed(encoded) {
-                values.insert(key.clone(), String::from_utf8_lossy(&bytes).into_owned());
-            }
-        }
-        for (key, value) in self.entries("Secret", namespace, wanted, "stringData") {
-            values.insert(key.clone(), text(value).to_owned());
-        }
-        values
-    }
-
-    /// Returns the entries of the map in a `field` of an object.
-    fn entries(
-        &self,
-        wanted_kind: &str,
-        namespace: &str,
-        wanted: &str,
-        field: &str,
-    ) -> impl Iterator<Item = (&String, &Value)> {
-        self.in_namespace(namespace)
-            .filter(move |object| kind(object) == wanted_kind && name(object) == wanted)
-            .filter_map(move |object| object[field].as_object())
-            .flatten()
     }
 
     /// Returns the DaemonSet of the node agents.
@@ -444,44 +367,6 @@ impl Inventory {
             .filter(|ingress| namespace(ingress) == namespace(service))
             .flat_map(backends)
             .any(|backend| backend["service"]["name"] == name(service))
-    }
-}
-
-/// Returns the kind and the name of each object from which a container takes variables.
-fn variable_sources(container: &Container) -> Vec<(&'static str, &str)> {
-    let mut sources: Vec<(_, &str)> = Vec::new();
-    let variables = container.env.iter().flatten();
-    for source in variables.filter_map(|variable| variable.value_from.as_ref()) {
-        if let Some(key) = &source.config_map_key_ref {
-            sources.push(("ConfigMap", &key.name));
-        } else if let Some(key) = &source.secret_key_ref {
-            sources.push(("Secret", &key.name));
-        }
-    }
-    for source in container.env_from.iter().flatten() {
-        if let Some(map) = &source.config_map_ref {
-            sources.push(("ConfigMap", &map.name));
-        } else if let Some(secret) = &source.secret_ref {
-            sources.push(("Secret", &secret.name));
-        }
-    }
-    sources
-}
-
-/// Warns of the ConfigMaps with a gateway's options that are not among the manifests.
-fn warn_of_absent_options(
-    object: &Value,
-    container: &Container,
-    inventory: &Inventory,
-    findings: &mut Vec<Finding>,
-) {
-    for (kind, name) in variable_sources(container) {
-        if kind == "ConfigMap" && inventory.config_map(namespace(object), name).is_empty() {
-            let message = format!(
-                "its options in the ConfigMap {name} were not examined; add it to the manifests"
-            );
-            findings.push(Finding::warning(object, message));
-        }
     }
 }
 

@@ -1558,3 +1558,42 @@ fn a_namespace_that_the_policy_selects_needs_no_group_of_its_own() {
         );
     }
 }
+
+/// Returns the workload of a gateway in `slimfaas` that takes its options from a `source`.
+fn gateway_with_options_in(source: &Value) -> Value {
+    let mut gateway = workload("StatefulSet", "slimfaas", "slimfaas gateway");
+    gateway["metadata"]["namespace"] = json!("slimfaas");
+    gateway["spec"]["template"]["spec"]["containers"][0]["envFrom"] = json!([source]);
+    gateway
+}
+
+#[test]
+fn reads_the_options_of_a_gateway_from_a_config_map_of_the_cluster() {
+    let gateway = gateway_with_options_in(&json!({"configMapRef": {"name": "options"}}));
+    let references = option_references(std::slice::from_ref(&gateway));
+    let reference = references.first().unwrap();
+    let options = json!({
+        "kind": reference.kind,
+        "metadata": {"namespace": reference.namespace, "name": reference.name},
+        "data": {"SlimFaas__NamespaceLabel": "served=yes"},
+    });
+    let served = patched(
+        namespace(),
+        json!({"metadata": {"labels": {"served": "yes"}}}),
+    );
+
+    let objects = vec![gateway, options, served];
+    let examination = Examination::new(objects, Origin::Cluster, "shop", NamespaceGroups::Declared);
+
+    assert_eq!(examination.finish(&[]).installations, 1);
+}
+
+#[test]
+fn says_that_the_options_in_a_secret_are_not_examined() {
+    let gateway = gateway_with_options_in(&json!({"secretRef": {"name": "options"}}));
+
+    let findings = as_group(vec![gateway]).findings;
+
+    let mut messages = findings.iter().map(|finding| &finding.message);
+    assert!(messages.any(|message| message.contains("Secret options were not examined")));
+}

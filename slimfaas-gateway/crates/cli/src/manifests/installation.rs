@@ -5,6 +5,7 @@ use serde_json::Value;
 use slimfaas_config::annotations;
 use slimfaas_config::plural::counted;
 use slimfaas_kube_objects::installation::{INSTALLATION_LABEL, NAMESPACE_LABEL, declared_label};
+use slimfaas_kube_objects::wishes::{NOT_EVALUABLE, STATUS};
 use slimfaas_kubernetes::OwnPod;
 use slimfaas_model::access::visibility::Trust;
 
@@ -51,12 +52,26 @@ pub(super) fn examine(inventory: &Inventory, findings: &mut Vec<Finding>) {
         examine_agents(inventory, agents, findings);
     }
 
+    examine_budgets(inventory, findings);
+
     for object in &inventory.objects {
         if opens_private_functions(inventory, object) {
             let message = "looks like a proxy for external clients, but counts as an internal \
                            caller, so they can call private functions; annotate its pods with \
                            SlimFaas/DefaultTrust: Untrusted";
             findings.push(Finding::error(object, message));
+        }
+    }
+}
+
+/// Reports the namespaces that exceed their budget, which only a running gateway can measure.
+fn examine_budgets(inventory: &Inventory, findings: &mut Vec<Finding>) {
+    for map in inventory.of_kind("ConfigMap") {
+        if name(map) == STATUS
+            && let Some(cause) = map["data"][NOT_EVALUABLE].as_str()
+        {
+            let message = format!("its namespace is not evaluable, and stays awake: {cause}");
+            findings.push(Finding::error(map, message));
         }
     }
 }

@@ -11,6 +11,7 @@ use slimfaas_kube_objects::installation::AGENT_NAME;
 use slimfaas_kube_objects::kinds::KindInfo;
 use slimfaas_kube_objects::namespaces::{apply_policy, effective_labels};
 use slimfaas_kube_objects::services::ServiceFacts;
+use slimfaas_kube_objects::wishes::STATUS;
 use slimfaas_kube_objects::workload::record::RECORDS;
 use slimfaas_kubernetes::offline::PolicyCaller;
 use slimfaas_model::function::{CustomKind, FunctionId, WorkloadKind};
@@ -180,11 +181,17 @@ impl Inventory {
         self.index_objects(first);
     }
 
-    /// Returns the records of sleep and the sources of variables, for the members and the functions
-    /// that Services wake.
+    /// Returns the status of each namespace with functions or members. For the members and the
+    /// functions that Services wake, it adds the records of sleep and the sources of variables.
     pub(super) fn data_references(&self) -> BTreeSet<DataReference> {
         let mut references = BTreeSet::new();
         for object in self.objects.iter().filter(|object| self.is_managed(object)) {
+            references.insert(DataReference {
+                kind: "ConfigMap",
+                namespace: namespace(object).to_owned(),
+                name: STATUS.to_owned(),
+            });
+
             let own = slimfaas_annotations(pod_template(object));
             if self.declared_group(object).is_none()
                 && !own.contains_key(annotations::WAKE_ON_SERVICE)

@@ -1597,3 +1597,22 @@ fn says_that_the_options_in_a_secret_are_not_examined() {
     let mut messages = findings.iter().map(|finding| &finding.message);
     assert!(messages.any(|message| message.contains("Secret options were not examined")));
 }
+
+#[test]
+fn reports_a_namespace_that_exceeds_its_budget() {
+    let objects = vec![function("orders")];
+    let mut examination =
+        Examination::new(objects, Origin::Cluster, "shop", NamespaceGroups::Declared);
+    for reference in examination.data_references() {
+        examination.extend(vec![json!({
+            "kind": reference.kind,
+            "metadata": {"namespace": reference.namespace, "name": reference.name},
+            "data": {"notEvaluable": "too many selectors"},
+        })]);
+    }
+
+    let findings = examination.finish(&[]).findings;
+
+    let mut messages = findings.iter().map(|finding| &finding.message);
+    assert!(messages.any(|message| message.ends_with("stays awake: too many selectors")));
+}

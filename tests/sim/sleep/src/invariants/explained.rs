@@ -29,7 +29,7 @@ const UNCHECKED_CAUSES: [&str; 7] = [
     "cannot sleep when idle",
     "has a new pod template",
     "has had no request yet",
-    "holds it awake",
+    "is held awake",
     "its schedule woke it",
     "SlimFaas/Schedule keeps it awake",
     "was woken or scaled up",

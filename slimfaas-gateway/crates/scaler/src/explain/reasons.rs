@@ -117,9 +117,10 @@ pub fn obstacle_behind<'a>(function: &'a Function, reason: &Reason) -> Option<&'
 pub enum ReasonDetail {
     /// Neither times nor traffic, so that the text stays true until the state changes.
     Lasting,
-    /// Times, counts and callers.
+    /// Times, counts, and the callers of the same namespace. Events have these, and every user of
+    /// the namespace can read them.
     Callers,
-    /// Also the paths of requests, which are not for every reader.
+    /// Also the paths of requests and the callers of other namespaces.
     Requests,
 }
 
@@ -421,6 +422,18 @@ impl ListedReason<'_> {
         }
     }
 
+    /// Returns whether a text may name a `caller`, which is `namespace/name` if it is a workload.
+    fn may_name(&self, caller: &str, detail: ReasonDetail) -> bool {
+        let is_foreign = caller
+            .split_once('/')
+            .is_some_and(|(namespace, _)| namespace != &*self.function.id.namespace);
+        match detail {
+            ReasonDetail::Lasting => false,
+            ReasonDetail::Callers => !caller.is_empty() && !is_foreign,
+            ReasonDetail::Requests => !caller.is_empty(),
+        }
+    }
+
     fn is_wake_up(&self) -> bool {
         let example = present_example(self.function, self.now);
         example.is_some_and(|example| example.request == WAKE_UP)
@@ -452,7 +465,9 @@ impl ListedReason<'_> {
         match (&self.up.reason, self.up.term) {
             (Reason::Call, _) => self.describe_last_call(detail),
             (reason, _) if reason.is_traffic() => self.describe_traffic(detail),
-            (Reason::CalledForJobOrHold(caller), _) if detail > ReasonDetail::Lasting => {
+            (Reason::CalledForJobOrHold(caller), _)
+                if self.may_name(&caller.to_string(), detail) =>
+            {
                 format!("{up} because {clause}. The caller is {caller}.")
             }
             (Reason::FoundRunning | Reason::NeverCalled, _) => "No request yet.".to_owned(),
@@ -506,14 +521,23 @@ impl ListedReason<'_> {
             let comma = if has_request { "" } else { "," };
             text += &format!("{comma} to {}", self.name());
         }
-        if !caller.is_empty() {
+        if self.may_name(&caller, detail) {
             text += &format!(", by {caller}");
         }
         text + "."
     }
 
     fn describe_traffic(&self, detail: ReasonDetail) -> String {
-        let (state, amount) = count_traffic(self.function, self.now.tick);
+        let (state, mut amount) = count_traffic(self.function, self.now.tick);
+        let callers = self.function.direct_connections().callers;
+        if self.up.reason == Reason::DirectConnections {
+            let mut named = callers.clone();
+            named.retain(|caller| self.may_name(caller, detail));
+            if !named.is_empty() {
+                amount += &format!(", from {}", named.join(", "));
+            }
+        }
+
         let mut text = match self.subject {
             ListSubject::Workload => format!("{}: {amount}.", super::capitalized(state)),
             ListSubject::Group => format!("{} is {state}: {amount}.", self.name()),
@@ -530,7 +554,6 @@ impl ListedReason<'_> {
             );
         }
 
-        let callers = self.function.direct_connections().callers;
         if self.up.reason == Reason::DirectConnections
             && callers.iter().any(|caller| may_be_istio_proxy(caller))
         {
@@ -568,11 +591,8 @@ fn count_traffic(function: &Function, now: Tick) -> (&'static str, String) {
         let requests = counted(usage.waiting(), "request");
         return ("in use", format!("{requests} not finished yet"));
     }
-    let mut amount = format!("{} open", counted(usage.direct.open, "direct connection"));
-    if !usage.direct.callers.is_empty() {
-        amount += &format!(", from {}", usage.direct.callers.join(", "));
-    }
-    ("in use", amount)
+    let connections = counted(usage.direct.open, "direct connection");
+    ("in use", format!("{connections} open"))
 }
 
 /// Guesses from a caller's `namespace/name` whether it is a gateway or a waypoint of Istio.

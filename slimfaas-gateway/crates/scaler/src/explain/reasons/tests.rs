@@ -109,7 +109,7 @@ async fn a_call_after_the_decision_replaces_its_reason() {
         ),
         (
             Callers,
-            "Last request 3 min ago, by edge/nginx. Sleeps in 2 min unless called.",
+            "Last request 3 min ago. Sleeps in 2 min unless called.",
         ),
         (Lasting, "Sleeps after 5 min without use."),
     ] {
@@ -215,8 +215,7 @@ async fn a_call_matters_only_above_the_minimum() {
         (1, "Always up: SlimFaas/ReplicasMin is 1."),
         (
             2,
-            "Last request a few seconds ago, by edge/nginx. Goes back to 1 replica in 5 min \
-             unless called.",
+            "Last request a few seconds ago. Goes back to 1 replica in 5 min unless called.",
         ),
     ] {
         let web = function("web", spec.clone(), replicas, &reasons);
@@ -259,7 +258,8 @@ async fn a_stored_text_does_not_name_the_caller_behind_a_counted_call() {
         &[up(reason, ReasonScope::Group, ReasonTerm::Left(TIMEOUT))],
     );
 
-    assert!(text(&web, Callers).contains("The caller is bank/migrate."));
+    assert!(text(&web, Requests).contains("The caller is bank/migrate."));
+    assert!(!text(&web, Callers).contains("bank"));
     assert!(!text(&web, Lasting).contains("bank"));
 }
 

@@ -280,6 +280,9 @@ pub enum Rejection {
     /// Another gateway runs and cannot be reached: it may have a store of its own.
     #[error("requests cannot be stored: another gateway runs, and this one cannot reach it")]
     GatewayUnreached,
+    /// Only the scaling leader has the answer, and has not replied in time.
+    #[error("the gateway that scales has not answered: try again")]
+    ScalerUnreached,
     /// The function was deleted while the request waited.
     #[error("the function was removed while the request waited")]
     FunctionRemoved,
@@ -480,6 +483,7 @@ impl Rejection {
             Self::NoStore => ("no-store", 503, Gateway, None),
             Self::LogUnavailable => ("log-unavailable", 503, Gateway, Some(TRANSIENT_SECS)),
             Self::GatewayUnreached => ("gateway-unreached", 503, Gateway, Some(TRANSIENT_SECS)),
+            Self::ScalerUnreached => ("gateway-unreached", 503, Gateway, Some(TRANSIENT_SECS)),
             Self::FunctionRemoved => ("function-removed", 503, Gateway, Some(TRANSIENT_SECS)),
             Self::StorageFull => ("storage-full", 507, Gateway, Some(STORAGE_FULL_SECS)),
         };

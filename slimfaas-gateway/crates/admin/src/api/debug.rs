@@ -21,7 +21,7 @@ use slimfaas_scaler::scraper::reader::{SampleQueryError, SampleReader};
 use super::access;
 use super::message::{JSON, json, json_with_status, text};
 use super::state::Api;
-use crate::peers::{DebugQuery, SampleQuery, SampleScope, StatusQuery};
+use crate::peers::{DebugQuery, PeerReplies, SampleQuery, SampleScope, StatusQuery};
 
 /// Maximum size of a request's body in bytes, which bounds the work of parsing its query.
 const BODY_BYTES_MAX: u64 = 2048;
@@ -170,14 +170,17 @@ async fn ask_any_gateway(
     query: SampleQuery,
 ) -> Result<SampleAnswer, Rejection> {
     if let Some(peers) = &api.peers
-        && api.samples.is_empty()
+        && !api.history.is_leader()
     {
         let query = StatusQuery::Samples {
             scope: scope.clone(),
             query: query.clone(),
         };
-        let replies = peers.ask_for_tenant::<Option<SampleAnswer>>(&query).await;
-        if let Some(answer) = replies.received.into_iter().find_map(|(_, answer)| answer) {
+        let replies = match scope {
+            SampleScope::All => peers.ask(&query).await,
+            SampleScope::OpenTo { .. } => peers.ask_for_tenant(&query).await,
+        };
+        if let Some(answer) = first_answer(replies)? {
             return Ok(answer);
         }
     }
@@ -187,6 +190,15 @@ async fn ask_any_gateway(
     let samples = api.samples.clone();
     let work = move || Ok(answer(&registry, &samples, visible, query));
     api.threads.query.run(work).await
+}
+
+/// Returns `None` if no peer has samples, and fails if a silent one may have some.
+fn first_answer<T>(replies: PeerReplies<Option<T>>) -> Result<Option<T>, Rejection> {
+    let answer = replies.received.into_iter().find_map(|(_, answer)| answer);
+    if answer.is_none() && !replies.missing.is_empty() {
+        return Err(Rejection::ScalerUnreached);
+    }
+    Ok(answer)
 }
 
 /// Answers the query of another gateway, unless this one has no samples either. Blocks.
@@ -238,6 +250,27 @@ fn answer(
                 series_count: counts.series,
                 total_points: counts.samples,
             })
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_silent_peer_is_not_taken_for_one_without_samples() {
+        for (answer, missing, expected) in [
+            (Some(7), vec!["slimfaas-2".to_owned()], Ok(Some(7))),
+            (None, vec![], Ok(None)),
+            (
+                None,
+                vec!["slimfaas-2".to_owned()],
+                Err(Rejection::ScalerUnreached),
+            ),
+        ] {
+            let received = vec![("slimfaas-1".into(), answer)];
+            assert_eq!(first_answer(PeerReplies { received, missing }), expected);
         }
     }
 }

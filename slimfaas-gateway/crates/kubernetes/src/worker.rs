@@ -513,12 +513,12 @@ impl KubeWorker {
         }
         self.namespaces
             .insert(Arc::clone(&namespace), settings.problems);
-        self.kube
-            .index_mut()
-            .namespaces
-            .uids
-            .insert(Arc::clone(&namespace), facts.uid);
 
+        let affected = self
+            .kube
+            .index_mut()
+            .set_namespace_uid(&namespace, &facts.uid);
+        self.unpublished.functions.extend(affected);
         let affected = self
             .kube
             .index_mut()

@@ -383,7 +383,7 @@ pub(crate) fn accept(
 fn stored_head(function: &Function, call: &CallHead<'_>) -> PayloadHead {
     let provenance = Provenance {
         event: call.event.map(str::to_owned),
-        ..Provenance::of(call.sender)
+        ..Provenance::of(call.sender).addressed_to(function)
     };
     let head = match provenance.encode() {
         Some(value) => {
@@ -508,9 +508,12 @@ pub(crate) fn accept_callback(
             .cloned()
     })?;
 
-    let route = match &receiver {
-        CallbackReceiver::Function { route, .. } => route.clone(),
-        CallbackReceiver::Server(_) => String::new(),
+    let sender = Provenance::of(policy.caller);
+    let (route, addressed) = match &receiver {
+        CallbackReceiver::Function {
+            route, function, ..
+        } => (route.clone(), sender.addressed_to(function)),
+        CallbackReceiver::Server(_) => (String::new(), sender),
     };
     let provenance = Provenance {
         callback: Some(CallbackSource {
@@ -518,7 +521,7 @@ pub(crate) fn accept_callback(
             id: source.id.clone(),
             route,
         }),
-        ..Provenance::of(policy.caller)
+        ..addressed
     };
 
     let mut context = context_headers(headers);

@@ -47,6 +47,8 @@ pub(crate) struct SupervisedFunction {
     is_removed: bool,
     requested: u32,
     rollout: Rollout,
+    /// Number of changes that have replaced the processes.
+    edits: u64,
     /// End of the latest hold, in Unix seconds.
     pub(crate) held_until: Option<i64>,
     /// The replicas, oldest first.
@@ -116,6 +118,7 @@ impl LocalFunction {
             created,
             is_removed: false,
             rollout: Rollout::Dormant,
+            edits: 0,
             held_until: None,
             replicas: Vec::new(),
         };
@@ -161,6 +164,7 @@ impl SupervisedFunction {
 
         if !can_reuse_processes {
             self.rollout = Rollout::Dormant;
+            self.edits += 1;
         }
 
         let mut drained = BTreeSet::new();
@@ -338,6 +342,7 @@ impl SupervisedFunction {
             autoscaler: None,
             workload: WorkloadState {
                 rollout: self.rollout,
+                edits: self.edits,
                 held_until: self.held_until,
                 ..WorkloadState::default()
             },

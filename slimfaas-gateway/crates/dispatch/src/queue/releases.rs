@@ -11,6 +11,7 @@ use slimfaas_model::scaling::workload::Rollout;
 pub(super) struct ReleaseFacts {
     pub(super) image: Option<Arc<str>>,
     pub(super) rollout: Rollout,
+    pub(super) edits: u64,
 }
 
 /// The last known facts of the functions that have a queue.
@@ -27,7 +28,8 @@ impl ReleaseTracker {
             return false;
         };
 
-        let is_new = known.rollout.is_open() || facts.image != known.image;
+        let is_new =
+            known.rollout.is_open() || facts.image != known.image || facts.edits != known.edits;
         let is_released = is_new && !facts.rollout.is_open();
         *known = facts;
         is_released
@@ -41,6 +43,21 @@ impl ReleaseTracker {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_edit_in_local_mode_is_a_release() {
+        let id = FunctionId::new("demo", "f");
+        let mut tracker = ReleaseTracker::default();
+
+        for (edits, expected) in [(0, false), (1, true), (1, false)] {
+            let facts = ReleaseFacts {
+                image: None,
+                rollout: Rollout::Dormant,
+                edits,
+            };
+            assert_eq!(tracker.observe(&id, facts), expected, "{edits}");
+        }
+    }
 
     #[test]
     fn a_release_counts_once_when_it_is_complete() {
@@ -58,7 +75,11 @@ mod tests {
             ("v4", Rollout::Complete, true),
         ] {
             let image = Some(image.into());
-            let facts = ReleaseFacts { image, rollout };
+            let facts = ReleaseFacts {
+                image,
+                rollout,
+                edits: 0,
+            };
             assert_eq!(tracker.observe(&id, facts.clone()), expected, "{facts:?}");
         }
     }

@@ -599,6 +599,7 @@ impl QueueWorker {
         let facts = ReleaseFacts {
             image: function.image.clone(),
             rollout: function.workload.rollout,
+            edits: function.workload.edits,
         };
         if self.releases.observe(id, facts) && self.is_leader {
             let store = self.store.clone();

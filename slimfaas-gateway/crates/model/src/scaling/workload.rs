@@ -32,6 +32,8 @@ pub struct WorkloadState {
     pub is_stopped_by_owner: bool,
     /// The progress of the latest change to the pod template.
     pub rollout: Rollout,
+    /// In local mode, the number of edits that have replaced the processes. They have no rollout.
+    pub edits: u64,
     /// Pods of the last working template take over if the present ones fail.
     pub has_fallback: bool,
     /// The time that the workload allows for a start, by its progress deadline or a startup probe.

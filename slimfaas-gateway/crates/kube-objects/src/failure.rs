@@ -406,6 +406,12 @@ impl StartEvents {
         let event = self.0.get(&(namespace.to_owned(), object.into()))?;
         Some(&event.failure)
     }
+
+    /// Like [`Self::about`], if the failure has last occurred after this time in Unix seconds.
+    pub fn about_after(&self, namespace: &str, object: &str, time: i64) -> Option<&StartFailure> {
+        let event = self.0.get(&(namespace.to_owned(), object.into()))?;
+        (event.at > time).then_some(&event.failure)
+    }
 }
 
 #[cfg(test)]

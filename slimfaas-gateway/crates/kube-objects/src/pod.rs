@@ -86,6 +86,8 @@ pub struct PodFacts {
     pub step: PendingStep,
     /// The reason why the pod is pending or failing, as far as its status shows.
     pub failure: Option<StartFailure>,
+    /// Creation time of the pod, in Unix seconds.
+    pub created_at: i64,
     /// Time at which the kubelet evicted or rejected the pod, in Unix seconds.
     pub evicted_at: Option<i64>,
     /// Kubernetes reports the pod as ready.
@@ -236,6 +238,11 @@ impl PodFacts {
             has_running_container: container_statuses(&status).any(is_running),
             step: PendingStep::of(spec, &status),
             failure: pod_failure(object),
+            created_at: object
+                .metadata
+                .creation_timestamp
+                .as_ref()
+                .map_or(0, |time| time.0.as_second()),
             evicted_at: evicted_at(object),
             ready: is_true(&status, "Ready"),
             others_ready: others_ready(spec, container, &status),

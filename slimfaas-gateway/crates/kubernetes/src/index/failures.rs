@@ -166,8 +166,14 @@ impl FailureHistory {
         let failure = if !current.is_empty() {
             let starting = current.iter().filter(|pod| pod.stage != Stage::Terminating);
             StartFailure::worst(starting.map(|pod| self.pod_failure(pod)))
-        } else if !ended.is_empty() {
-            ended.iter().find_map(|pod| pod.failure.clone())
+        } else if let Some(last_created_at) = ended.iter().map(|pod| pod.created_at).max() {
+            // A denial that is older than a pod has been overcome.
+            let denial = self
+                .events
+                .about_after(&job.namespace, uid, last_created_at);
+            denial
+                .or_else(|| ended.iter().find_map(|pod| pod.failure.as_ref()))
+                .cloned()
         } else {
             self.events.about(&job.namespace, uid).cloned()
         };

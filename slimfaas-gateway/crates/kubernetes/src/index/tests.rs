@@ -1333,3 +1333,30 @@ fn names_the_owners_of_pods_that_no_gateway_can_stop() {
     let (_, owners) = index.unmanaged_owners().pop_first().unwrap();
     assert_eq!(*owners, ["Cluster pg"]);
 }
+
+#[test]
+fn a_denied_retry_replaces_the_failure_of_the_attempt_before() {
+    for (denied_at, expected) in [(10, "Error"), (30, "FailedCreate")] {
+        let mut index = index();
+        let failed = PodFacts {
+            stage: Stage::Ended,
+            created_at: 20,
+            failure: Some(StartFailure::new(FailureSeverity::Delayed, "Error", "")),
+            ..unready_pod("a", "Job/run", "10.0.0.1")
+        };
+        let job = failed.owner.clone();
+        index.put_pod(failed);
+
+        let event = json!({
+            "metadata": {"namespace": DEMO, "uid": "e"},
+            "involvedObject": {"uid": "job"},
+            "reason": "FailedCreate",
+            "lastTimestamp": format!("1970-01-01T00:00:{denied_at}Z"),
+        });
+        let event = StartEvent::of(decoded(&event)).expect("about a start");
+        index.failures.events.put(event);
+
+        let failure = index.failures.job_failure(&index.pods, "job", &job);
+        assert_eq!(&*failure.expect("a failure").reason, expected);
+    }
+}

@@ -112,7 +112,12 @@ pub(super) async fn transfer_leadership_while_aside(context: StoreContext) {
     let mut phases = context.shared.process.phase.subscribe();
     loop {
         wait_or_pending(&mut phases, |phase| *phase == ProcessPhase::StandingAside).await;
-        context.transfer_leadership().await;
+
+        // A peer that stands aside too would hand the leadership back.
+        let serving_nodes = context.shared.serving_nodes.lock().clone();
+        context
+            .transfer_leadership(|node| serving_nodes.contains(&node))
+            .await;
         tokio::time::sleep(ASIDE_POLL_INTERVAL).await;
     }
 }

@@ -1,6 +1,7 @@
 //! Answers peers' calls.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -30,6 +31,8 @@ pub(super) struct StoreServer {
     /// The snapshot that is arriving, one chunk at a time. Locked until it is installed
     /// (`ReceivedSnapshot`).
     incoming: Arc<Mutex<Option<IncomingSnapshot>>>,
+    /// The state's file may have rows of a snapshot that is not installed. Changed under that lock.
+    may_have_incoming_rows: AtomicBool,
 }
 
 impl StoreServer {
@@ -38,6 +41,7 @@ impl StoreServer {
             context,
             departures: Departures::default(),
             incoming: Arc::default(),
+            may_have_incoming_rows: AtomicBool::new(false),
         }
     }
 
@@ -166,8 +170,29 @@ impl StoreServer {
             return Ok(refused(refusal));
         }
 
+        // Heartbeats also arrive during a snapshot.
+        let has_entries = !request.entries.is_empty();
         let response = self.context.raft.append_entries(request).await;
+        if has_entries && matches!(response, Ok(Ok(_))) {
+            self.discard_incoming().await;
+        }
         Ok(respond(response, wire::append_response))
+    }
+
+    /// Deletes the rest of an interrupted snapshot, because the leader replicates its log instead.
+    /// Further chunks of that snapshot are refused.
+    async fn discard_incoming(&self) {
+        if !self.may_have_incoming_rows.load(Ordering::Relaxed) {
+            return;
+        }
+        let Ok(mut incoming) = self.incoming.try_lock() else {
+            return;
+        };
+
+        *incoming = None;
+        // The writer reports its own failure.
+        let _ = self.context.disk.change(StateChange::DiscardIncoming).await;
+        self.may_have_incoming_rows.store(false, Ordering::Relaxed);
     }
 
     async fn read_index(&self) -> Bytes {
@@ -243,6 +268,7 @@ impl StoreServer {
             ..position
         });
 
+        self.may_have_incoming_rows.store(true, Ordering::Relaxed);
         let receive = StateChange::Receive {
             rows: chunk.rows,
             is_first,

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use openraft::raft::AppendEntriesRequest;
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::type_config::TypeConfigExt as _;
@@ -324,6 +325,58 @@ async fn installs_a_snapshot_whole_although_the_next_one_begins() {
     let state = store.state().unwrap();
     let row = state.value(StateTable::Documents, b"row 7").unwrap();
     assert_eq!(row.as_deref(), Some(&b"value"[..]));
+}
+
+#[tokio::test]
+async fn deletes_an_interrupted_snapshot_once_the_leader_sends_its_log() {
+    const LEADER: u64 = 9;
+
+    let node = SingleNode::with(options(&["b"], true)).await.unwrap();
+    let store = &node.store;
+    let files = store.open_files().unwrap().files;
+    let tables = || files.state.read().unwrap().list_tables().unwrap().count();
+    let append = |entries| {
+        let header = CallHeader {
+            kind: kind::APPEND,
+            cluster: 5,
+            from: LEADER,
+            to: store.me().node,
+        };
+        let request = AppendEntriesRequest {
+            vote: Vote::new_committed(1, LEADER),
+            prev_log_id: None,
+            leader_commit: None,
+            entries,
+        };
+
+        let mut writer = Writer::default();
+        header.write(&mut writer);
+        writer.0.extend_from_slice(&wire::append_request(&request));
+        store.serve(Bytes::from(writer.0))
+    };
+    let tables_before = tables();
+
+    store.serve(first_chunk(store.me().node, 7, false)).await;
+    append(Vec::new()).await;
+    let committed = async {
+        while tables() == tables_before {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(WAIT, committed)
+        .await
+        .expect("a heartbeat keeps the rows");
+
+    let leader = LeaderId {
+        term: 1,
+        node_id: LEADER,
+    };
+    let first = LogEntry {
+        log_id: LogId::new(leader, 0),
+        payload: EntryPayload::Blank,
+    };
+    append(vec![first]).await;
+    assert_eq!(tables(), tables_before);
 }
 
 #[tokio::test]

@@ -87,6 +87,8 @@ pub(super) enum StateChange {
         rows: Vec<(StateTable, Row)>,
         is_first: bool,
     },
+    /// Deletes the rows of a snapshot that will not be installed.
+    DiscardIncoming,
     /// Replaces the state by the received snapshot.
     Install(Box<SnapshotMeta>),
     /// Returns as much space as possible to the file system.
@@ -334,6 +336,15 @@ impl StoreWriter {
                     self.change(Self::discard_incoming)?;
                 }
                 self.change(|writer, state| writer.receive(state, rows))
+            }
+            StateChange::DiscardIncoming => {
+                if self.incoming.is_none() {
+                    return Ok(());
+                }
+                self.change(Self::discard_incoming)?;
+                self.queued_peak = PEAK_UNKNOWN;
+                // The pages can be reused only after a sync.
+                self.checkpoint()
             }
             StateChange::Install(meta) => self.install(*meta),
             StateChange::Reclaim => self.reclaim(),

@@ -10,7 +10,7 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_registry::listing::Excess;
 
 use crate::budget::Exhausted;
-use crate::budget::body::Revoked;
+use crate::budget::body::BufferRefusal;
 
 const TOKEN_REQUIRED: &str = "this needs a valid token, as Authorization: Bearer …";
 const NO_TOKEN_EXISTS: &str = "\
@@ -253,9 +253,12 @@ pub enum Rejection {
     /// The CloudEvent's media type or charset is not supported.
     #[error("{0}")]
     UnsupportedEventFormat(Box<str>),
-    /// The memory for request bodies is in use, and no other client holds more.
-    #[error("the memory for request bodies is in use, and this client or its namespace holds most")]
-    BuffersFull,
+    /// The memory for request bodies is in use.
+    #[error("{0}")]
+    BuffersFull(BufferRefusal),
+    /// Like [`Self::BuffersFull`], for a body that was to be stored.
+    #[error("{0}")]
+    QueueBuffersFull(BufferRefusal),
     /// A limit of running event deliveries is reached.
     #[error("too many events are being delivered already: the limit is {limit}")]
     EventsFull {
@@ -452,6 +455,7 @@ impl Rejection {
             }
             Self::TooManyViewers { .. } => ("too-many-viewers", 429, Client, Some(BUSY_SECS)),
             Self::QueueFull { .. } => ("queue-full", 429, Gateway, Some(BUSY_SECS)),
+            Self::QueueBuffersFull(_) => ("queue-full", 429, Gateway, Some(BUSY_SECS)),
             Self::StoreFull(_) => ("queue-full", 429, Gateway, Some(BUSY_SECS)),
             Self::StoreCrowded => ("queue-full", 429, Gateway, Some(BUSY_SECS)),
             Self::EventsFull { .. } => ("events-full", 429, Gateway, Some(TRANSIENT_SECS)),
@@ -478,7 +482,7 @@ impl Rejection {
             Self::TooManyWaiting { .. } => ("too-many-waiting", 503, Gateway, Some(BUSY_SECS)),
             Self::WakeTimeout { .. } => ("wake-timeout", 503, Gateway, Some(BUSY_SECS)),
             Self::SlotTimeout { .. } => ("slot-timeout", 503, Gateway, Some(BUSY_SECS)),
-            Self::BuffersFull => ("buffers-full", 503, Gateway, Some(TRANSIENT_SECS)),
+            Self::BuffersFull(_) => ("buffers-full", 503, Gateway, Some(TRANSIENT_SECS)),
             Self::QueueUnavailable => ("queue-unavailable", 503, Gateway, Some(TRANSIENT_SECS)),
             Self::NoStore => ("no-store", 503, Gateway, None),
             Self::LogUnavailable => ("log-unavailable", 503, Gateway, Some(TRANSIENT_SECS)),
@@ -507,7 +511,10 @@ impl Rejection {
     fn closes_connection(&self) -> bool {
         matches!(
             self,
-            Self::BadRequest(_) | Self::BodyTooLarge { .. } | Self::BodyTooSlow | Self::BuffersFull
+            Self::BadRequest(_)
+                | Self::BodyTooLarge { .. }
+                | Self::BodyTooSlow
+                | Self::BuffersFull(_)
         ) || self.needs_new_connection()
     }
 
@@ -552,12 +559,12 @@ impl Rejection {
 
 impl From<Exhausted> for Rejection {
     fn from(_error: Exhausted) -> Self {
-        Self::BuffersFull
+        Self::BuffersFull(BufferRefusal::Unavailable)
     }
 }
 
-impl From<Revoked> for Rejection {
-    fn from(_error: Revoked) -> Self {
-        Self::BuffersFull
+impl From<BufferRefusal> for Rejection {
+    fn from(cause: BufferRefusal) -> Self {
+        Self::BuffersFull(cause)
     }
 }

@@ -142,6 +142,8 @@ pub struct Arrival {
     is_paused: AtomicBool,
     phase: AtomicU8,
     revocation: Revocation,
+    /// The body had stalled when its grant was revoked.
+    was_stalled: AtomicBool,
 }
 
 /// The values of [`Arrival::phase`].
@@ -149,10 +151,19 @@ const ARRIVING: u8 = 0;
 const KEPT: u8 = 1;
 const HANDED_ON: u8 = 2;
 
-/// The body's grant was revoked.
+/// The reason why a body gets no memory, or loses it. Clients see the text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the memory of the body was revoked for other clients")]
-pub struct Revoked;
+pub enum BufferRefusal {
+    /// The body has waited too long, or too many others wait.
+    #[error("the memory for request bodies is in use, and none became free in time")]
+    Unavailable,
+    /// The grant was revoked because the body had stalled.
+    #[error("the body arrived at less than 8 KiB a second while others waited for its memory")]
+    Stalled,
+    /// The grant was revoked for a client that holds less.
+    #[error("the memory for request bodies is in use, and this client or its namespace holds most")]
+    Displaced,
+}
 
 impl Arrival {
     /// Starts tracking a body of which nothing has arrived.
@@ -163,6 +174,7 @@ impl Arrival {
             is_paused: AtomicBool::new(false),
             phase: AtomicU8::new(ARRIVING),
             revocation: Revocation::default(),
+            was_stalled: AtomicBool::new(false),
         }
     }
 
@@ -204,11 +216,22 @@ impl Arrival {
     /// # Errors
     ///
     /// Fails if the grant is revoked before `work` ends.
-    pub async fn unless_revoked<T>(&self, work: impl Future<Output = T>) -> Result<T, Revoked> {
+    pub async fn unless_revoked<T>(
+        &self,
+        work: impl Future<Output = T>,
+    ) -> Result<T, BufferRefusal> {
         tokio::select! {
             biased; // finished work counts
             done = work => Ok(done),
-            () = self.revocation.revoked() => Err(Revoked),
+            () = self.revocation.revoked() => Err(self.revocation_cause()),
+        }
+    }
+
+    fn revocation_cause(&self) -> BufferRefusal {
+        if self.was_stalled.load(Ordering::Relaxed) {
+            BufferRefusal::Stalled
+        } else {
+            BufferRefusal::Displaced
         }
     }
 }
@@ -231,6 +254,9 @@ impl Holding for Arrival {
     }
 
     fn revoke(&self) {
+        if matches!(self.priority(0), Priority::Unused(_)) {
+            self.was_stalled.store(true, Ordering::Relaxed);
+        }
         self.revocation.revoke();
     }
 }
@@ -272,9 +298,18 @@ mod tests {
                 .arrival()
                 .unless_revoked(std::future::pending::<()>())
                 .await,
-            Err(Revoked)
+            Err(BufferRefusal::Stalled)
         );
         assert_eq!(memory.state().revoked, 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_revoked_body_that_makes_progress_is_not_called_slow() {
+        let arrival = Arrival::begin();
+        arrival.revoke();
+
+        let outcome = arrival.unless_revoked(std::future::pending::<()>()).await;
+        assert_eq!(outcome, Err(BufferRefusal::Displaced));
     }
 
     #[tokio::test(start_paused = true)]

@@ -20,7 +20,7 @@ use tokio::time::Sleep;
 
 use super::timeouts::ConnectionActivity;
 use crate::budget::Exhausted;
-use crate::budget::body::Buffer;
+use crate::budget::body::{Buffer, BufferRefusal};
 use crate::rejection::Rejection;
 use crate::wire::headers::clean_trailers;
 
@@ -131,7 +131,9 @@ impl BodyFault {
                 BodyFailure::Rejected(Rejection::BodyTooLarge { limit: *limit })
             }
             Self::TooSlow => BodyFailure::Rejected(Rejection::BodyTooSlow),
-            Self::NoMemory(_) => BodyFailure::Rejected(Rejection::BuffersFull),
+            Self::NoMemory(_) => {
+                BodyFailure::Rejected(Rejection::BuffersFull(BufferRefusal::Unavailable))
+            }
             Self::Client(_) | Self::Stored(_) | Self::Cancelled => BodyFailure::ClientGone,
         }
     }

@@ -125,9 +125,7 @@ pub(super) async fn store(
 
     storing.await.map_err(|rejection| match rejection {
         // Publishers back off on 429, whereas a 503 may mean that the outcome is unknown.
-        Rejection::BuffersFull => Rejection::QueueFull {
-            limit: "memory for bodies",
-        },
+        Rejection::BuffersFull(cause) => Rejection::QueueBuffersFull(cause),
         Rejection::StoreFull(mut full) => {
             let tenancy = &connection.gateway().tenancy;
             full.queue

@@ -146,6 +146,7 @@ fn retry_delay(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::budget::body::BufferRefusal;
     use crate::rejection::Rejection;
 
     #[test]
@@ -158,7 +159,7 @@ mod tests {
             (Rejection::ResponseFailed, Some(delay)),
             (Rejection::NotFound, None),
             (Rejection::BodyTooSlow, None),
-            (Rejection::BuffersFull, None),
+            (Rejection::BuffersFull(BufferRefusal::Unavailable), None),
             (Rejection::FunctionRemoved, None),
         ] {
             let result = Err(ForwardFailure::Final(rejection.clone()));

@@ -560,10 +560,8 @@ pub(crate) fn answer(
             outcome.answer(accepted_response(receipt))
         }
         // Callers back off on 429, whereas a 503 may mean that the outcome is unknown.
-        Err(ForwardFailure::Final(Rejection::BuffersFull)) => {
-            outcome.reject(Rejection::QueueFull {
-                limit: "memory for bodies",
-            })
+        Err(ForwardFailure::Final(Rejection::BuffersFull(cause))) => {
+            outcome.reject(Rejection::QueueBuffersFull(cause))
         }
         Err(failure) => outcome.fail(failure),
     }

@@ -10,7 +10,7 @@ use slimfaas_registry::view::Endpoint;
 
 use super::pool::Pool;
 use crate::budget::Exhausted;
-use crate::budget::body::Revoked;
+use crate::budget::body::BufferRefusal;
 use crate::client::request_body::{BodyFailure, BodyFault};
 use crate::rejection::Rejection;
 
@@ -111,8 +111,8 @@ impl<R> From<Exhausted> for ForwardFailure<R> {
     }
 }
 
-impl<R> From<Revoked> for ForwardFailure<R> {
-    fn from(error: Revoked) -> Self {
+impl<R> From<BufferRefusal> for ForwardFailure<R> {
+    fn from(error: BufferRefusal) -> Self {
         Self::Final(error.into())
     }
 }

@@ -650,8 +650,8 @@ impl Index {
     }
 
     /// Returns the members whose plans may change with any other workload or Service.
-    pub(crate) fn members_woken_by_others(&self, namespace: &str) -> Vec<FunctionId> {
-        plans::members_woken_by_others(self, namespace)
+    pub(crate) fn members_affected_by_others(&self, namespace: &str) -> Vec<FunctionId> {
+        plans::members_affected_by_others(self, namespace)
     }
 
     fn first_outdated(&self, namespace: &str) -> Option<&FunctionId> {

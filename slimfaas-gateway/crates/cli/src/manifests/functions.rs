@@ -273,6 +273,8 @@ impl<'a> SimulatedGateway<'a> {
                     );
                     Finding::error(object, message)
                 }
+                // The finding of the member that the API server calls covers its group.
+                Conflict::BehindApiExtension(_) if !reads_extensions => continue,
                 // A group sleeps as far as it can, and its owner may have set no such annotation.
                 _ if function.spec.group.is_some() && conflict.prevented_stop().is_some() => {
                     Finding::warning(object, conflict.to_problem().message)

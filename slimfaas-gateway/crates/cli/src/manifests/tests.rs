@@ -1228,6 +1228,29 @@ fn a_member_that_serves_an_admission_webhook_stays_up_until_it_consents_itself()
     )));
 }
 
+#[test]
+fn the_group_of_a_webhook_stays_up_during_off_until_a_workload_consents() {
+    let webhook = json!({
+        "apiVersion": "admissionregistration.k8s.io/v1", "kind": "MutatingWebhookConfiguration",
+        "metadata": {"name": "policy"},
+        "webhooks": [{"clientConfig": {"service": {"namespace": "shop", "name": "policy"}}}],
+    });
+
+    for (consenting, expected) in [("", 2), ("rules", 1), ("policy", 0)] {
+        let mut objects = vec![webhook.clone()];
+        for name in ["policy", "rules"] {
+            let mut member = deployment(name, "serve");
+            if name == consenting {
+                member["metadata"]["annotations"] = json!({"SlimFaas/SafeToStop": "true"});
+            }
+            objects.extend([member, service(name, "http")]);
+        }
+
+        let report = as_group(objects);
+        assert_eq!(report.groups[0].stays_up.len(), expected, "{consenting}");
+    }
+}
+
 fn with_metadata(object: Value, metadata: Value) -> Value {
     patched(object, json!({"metadata": metadata}))
 }

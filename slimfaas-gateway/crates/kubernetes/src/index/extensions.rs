@@ -55,17 +55,23 @@ impl ApiExtensions {
         )
     }
 
+    /// Returns whether the API server calls any Service of a namespace.
+    pub(super) fn calls_into(&self, namespace: &str) -> bool {
+        let mut entries = self.by_service.starting_at(FunctionId::new(namespace, ""));
+        entries
+            .next()
+            .is_some_and(|(service, _)| *service.namespace == *namespace)
+    }
+
     /// Returns the title of an extension that calls one of a workload's `services`, unless the
-    /// workload itself consents to a stop. The consent of a Namespace is about data, and may be older
-    /// than the webhook.
+    /// workload itself consents to a stop.
     pub(super) fn calling(
         &self,
         workload: &Workload,
         spec: &FunctionSpec,
         services: &[BoundService<'_>],
     ) -> Option<&str> {
-        let own_annotations = &workload.function.as_ref()?.annotations;
-        if spec.is_safe_to_stop && own_annotations.contains_key(SAFE_TO_STOP) {
+        if consents_itself(workload, spec) {
             return None;
         }
 
@@ -75,4 +81,12 @@ impl ApiExtensions {
             Some(self.by_uid.get(uid)?.title.as_str())
         })
     }
+}
+
+/// Returns whether a workload has its own consent to a stop. That of a Namespace is about data, and
+/// may be older than the webhook.
+pub(super) fn consents_itself(workload: &Workload, spec: &FunctionSpec) -> bool {
+    let function = workload.function.as_ref();
+    spec.is_safe_to_stop
+        && function.is_some_and(|function| function.annotations.contains_key(SAFE_TO_STOP))
 }

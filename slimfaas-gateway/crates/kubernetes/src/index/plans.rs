@@ -10,6 +10,7 @@ use slimfaas_model::scaling::schedule::Schedule;
 use slimfaas_model::spec::FunctionSpec;
 
 use super::Index;
+use super::extensions::consents_itself;
 use super::workloads::{ParsedFunction, TrackedWorkload, function_ids};
 use crate::record_rules;
 
@@ -58,6 +59,7 @@ pub(super) fn plan_assuming(
         ),
         caller_conflict: index.policies.caller_conflict(id),
         api_extension: index.extensions.calling(workload, &parsed.spec, &services),
+        api_extension_of_group: api_extension_of_group(index, workload, &parsed.spec),
         oversized_object: index
             .namespaces
             .oversized
@@ -72,12 +74,34 @@ pub(super) fn plan_assuming(
     Some(FunctionPlan::resolve(&input))
 }
 
-/// Returns the members whose plans depend on whether another member can wake their group.
-pub(super) fn members_woken_by_others(index: &Index, namespace: &str) -> Vec<FunctionId> {
+/// Returns the members whose plans depend on whether another member can wake their group, or is
+/// called by the API server.
+pub(super) fn members_affected_by_others(index: &Index, namespace: &str) -> Vec<FunctionId> {
+    let has_extension = index.extensions.calls_into(namespace);
     let workloads = index.workloads.in_namespace(namespace);
-    function_ids(
-        workloads.filter(|tracked| group_of(tracked).is_some() && !can_wake_group(index, tracked)),
-    )
+    let members = workloads.filter(|tracked| group_of(tracked).is_some());
+    function_ids(members.filter(|member| has_extension || !can_wake_group(index, member)))
+}
+
+/// Returns the title of an extension for which the API server calls a member of a workload's group.
+fn api_extension_of_group<'a>(
+    index: &'a Index,
+    workload: &Workload,
+    spec: &FunctionSpec,
+) -> Option<&'a str> {
+    let namespace = &*workload.id.namespace;
+    let group = (namespace, spec.group.as_deref()?);
+    if !index.extensions.calls_into(namespace) || consents_itself(workload, spec) {
+        return None;
+    }
+
+    let workloads = index.workloads.in_namespace(namespace);
+    let mut members = workloads.filter(|other| group_of(other) == Some(group));
+    members.find_map(|TrackedWorkload { workload, parsed }| {
+        let parsed = parsed.as_ref()?;
+        let services = bound_services(index, &workload.id, parsed);
+        index.extensions.calling(workload, &parsed.spec, &services)
+    })
 }
 
 /// Returns whether a function is the member of a group that nothing could wake.

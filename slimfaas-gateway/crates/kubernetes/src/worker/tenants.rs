@@ -156,7 +156,7 @@ impl KubeWorker {
             return true;
         }
         self.turns
-            .extend(self.kube.index().members_woken_by_others(namespace));
+            .extend(self.kube.index().members_affected_by_others(namespace));
         self.enforce_work_budget(namespace)
     }
 }

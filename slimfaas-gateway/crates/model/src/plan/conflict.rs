@@ -150,11 +150,18 @@ pub enum Conflict {
     Operated(String),
     /// A wake needs the API server, which needs the function as a webhook or an APIService.
     #[error(
-        "the API server calls it for the {0}, and a wake needs the API server, so its idle group \
+        "the API server calls it for the {0}, and a wake needs the API server, so its group \
          stays up too; if the cluster works and can start it while it is stopped, confirm that \
          with SlimFaas/SafeToStop: \"true\" on the workload"
     )]
     CalledByApiServer(String),
+    /// Another member is a webhook or an APIService, which may need this one for its answer.
+    #[error(
+        "the API server calls another member of its group for the {0}, and that member may \
+         need this one for its answer; if the cluster works and can start it while it is stopped, \
+         confirm that with SlimFaas/SafeToStop: \"true\" on the workload"
+    )]
+    BehindApiExtension(String),
     /// The unread object could be a Service or a policy that the gateways would have to stand in for.
     #[error(
         "{0} is too large for the gateway to read, and may be needed for a \
@@ -205,7 +212,8 @@ impl Conflict {
             Self::LosesData(..)
             | Self::MayBeCluster
             | Self::StopUndone
-            | Self::CalledByApiServer(_) => "SlimFaas/SafeToStop",
+            | Self::CalledByApiServer(_)
+            | Self::BehindApiExtension(_) => "SlimFaas/SafeToStop",
             Self::Operated(_) | Self::OversizedObject(_) => "SlimFaas/Group",
             Self::Mesh { annotation, .. } => annotation,
         }
@@ -237,6 +245,7 @@ impl Conflict {
             | Self::MayBeCluster
             | Self::StopUndone
             | Self::CalledByApiServer(_)
+            | Self::BehindApiExtension(_)
             | Self::Operated(_)
             | Self::OversizedObject(_) => Some(PreventedStop::Any),
             Self::NetworkPolicy(_)

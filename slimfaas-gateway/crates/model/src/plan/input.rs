@@ -28,6 +28,8 @@ pub struct PlanInput<'a> {
     /// The kind and the name of an object by which the API server calls the function, unless the
     /// owner has consented to a stop.
     pub api_extension: Option<&'a str>,
+    /// The same for another member of the function's group, unless either has consented.
+    pub api_extension_of_group: Option<&'a str>,
     /// An object of the function's namespace that is too large to read, such as `services/web`.
     pub oversized_object: Option<&'a str>,
     /// The service mesh that some of the gateways' pods are in.
@@ -52,6 +54,7 @@ impl<'a> PlanInput<'a> {
             policy_conflicts: &[],
             caller_conflict: None,
             api_extension: None,
+            api_extension_of_group: None,
             oversized_object: None,
             gateway_mesh: None,
             replica_mesh: None,

@@ -109,6 +109,9 @@ pub(super) fn resolve(
     {
         conflicts.push(Conflict::CalledByApiServer(extension.to_owned()));
         scale_to_zero = ScaleToZero::Harmful;
+    } else if let Some(extension) = input.api_extension_of_group {
+        conflicts.push(Conflict::BehindApiExtension(extension.to_owned()));
+        scale_to_zero = ScaleToZero::Harmful;
     }
     if let Some(harm) = harm_of_stopping(input, workload) {
         conflicts.push(harm);

@@ -250,6 +250,17 @@ impl PodFacts {
         })
     }
 
+    /// Returns whether one of the pod's containers runs, or is about to.
+    pub fn may_be_running(&self) -> bool {
+        match self.stage {
+            Stage::Pending(_) | Stage::Ended => false,
+            // That is the state of one container, and another may still run.
+            Stage::Failing(_) => self.has_running_container,
+            // A container connects before the kubelet has reported that it runs.
+            Stage::Scheduled | Stage::Running | Stage::Terminating => true,
+        }
+    }
+
     /// Drops the facts that only describe the pod as a replica. The rest has a few KiB at most.
     pub fn reduce_to_caller(&mut self) {
         self.serving.checks = None;
@@ -496,6 +507,22 @@ mod tests {
 
         json_patch::merge(&mut pod, &changes);
         PodFacts::of(&decoded(&pod)).expect("complete")
+    }
+
+    #[test]
+    fn a_pod_whose_containers_all_crash_is_not_running() {
+        let crashing = json!({"waiting": {"reason": "CrashLoopBackOff"}});
+
+        for (second, expected) in [(&json!({"running": {}}), true), (&crashing, false)] {
+            let pod = facts(json!({
+                "spec": {"containers": [{"name": "main"}, {"name": "second"}]},
+                "status": {"containerStatuses": [
+                    {"name": "main", "state": crashing},
+                    {"name": "second", "state": second},
+                ]},
+            }));
+            assert_eq!(pod.may_be_running(), expected, "{second}");
+        }
     }
 
     #[test]

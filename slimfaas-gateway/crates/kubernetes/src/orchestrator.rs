@@ -18,7 +18,7 @@ use std::sync::atomic::Ordering;
 use futures::future::{BoxFuture, TryFutureExt};
 use slimfaas_ebpf::contract::NameDigest;
 use slimfaas_kube_objects::object::{JOB, PodOwner};
-use slimfaas_kube_objects::pod::Stage;
+use slimfaas_kube_objects::pod::PodFacts;
 use slimfaas_model::access::caller::Caller;
 use slimfaas_model::failure::StartFailure;
 use slimfaas_model::function::FunctionId;
@@ -98,13 +98,7 @@ impl Orchestrator for KubeOrchestrator {
         let owner = PodOwner::new(&job.namespace, JOB, &job.name);
         let index = self.index();
         let mut pods = index.pods.owned_by(&owner);
-        pods.any(|pod| match pod.stage {
-            Stage::Pending(_) | Stage::Ended => false,
-            // That is the state of one container, and another may still run.
-            Stage::Failing(_) => pod.has_sidecars,
-            // A container connects before the kubelet has reported that it runs.
-            Stage::Scheduled | Stage::Running | Stage::Terminating => true,
-        })
+        pods.any(PodFacts::may_be_running)
     }
 
     fn start_failure(&self, workload: &FunctionId) -> Option<StartFailure> {

@@ -13,13 +13,14 @@ use slimfaas_model::scaling::freeze::MayFreeze;
 use slimfaas_model::scaling::group::{GroupId, SleepAbility};
 use slimfaas_model::scaling::schedule::WakeMode;
 use slimfaas_model::spec::Dependency;
+use slimfaas_model::status::WakingRequest;
 use slimfaas_orchestrator::Orchestrator;
 use slimfaas_platform::clock::{Instant, Tick};
 use slimfaas_registry::decision::{ReasonEffect, RequestHold};
 use slimfaas_registry::usage::Usage;
 use slimfaas_registry::view::Function;
 
-use crate::call_chain;
+use crate::call_chain::{self, RecentCall};
 use crate::changes::ScalerRole;
 use crate::decide::{self, Decision, Reason, ScaleInput};
 use crate::depends::{self, Blocker, BlockerKind, DependencyGraph, OwnActivity};
@@ -416,6 +417,9 @@ impl ScaleAgenda {
         } else {
             None
         };
+        if let Some(call) = &latest {
+            record_waking_call(members, call, now);
+        }
         for member in members {
             if let Some(tracked) = self.functions.by_id.get_mut(&member.id) {
                 tracked.counted_call.clone_from(&latest);
@@ -881,6 +885,19 @@ impl TrackedFunctions {
 
 fn is_wake(function: &Function, decision: &Decision) -> bool {
     function.replicas_requested == 0 && decision.wants_replicas()
+}
+
+/// Records a `call` that wakes its target during `OnClick`. The gateway that received it could not
+/// know whether it counts.
+fn record_waking_call(members: &[Arc<Function>], call: &RecentCall, now: Moment) {
+    if let Some(target) = members.iter().find(|member| member.id == call.target)
+        && target.replicas_requested == 0
+        && target.live.decision().awaits_click()
+    {
+        let at = u64::try_from(now.utc.timestamp_millis()).unwrap_or_default();
+        let request = WakingRequest::new(at, &format!("a call from {}", call.caller));
+        target.live.record_waking_request(request);
+    }
 }
 
 /// Returns the state of the start of `members`, given the input and the decision of each.

@@ -631,6 +631,20 @@ async fn a_call_of_a_job_keeps_its_group_up_during_on_click_until_the_job_ends()
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_call_of_a_job_is_recorded_as_the_cause_of_a_wake_during_on_click() {
+    let running = woken(&[("db", member_in_mode(WakeMode::OnClick))]).await;
+    let web = running.orchestrator.function("web");
+    running.call_from("finished", "web").await;
+    assert!(web.live.waking_request().is_none());
+
+    running.orchestrator.jobs.lock().push("migrate");
+    running.call_from("migrate", "web").await;
+
+    let request = web.live.waking_request().unwrap();
+    assert_eq!(request.text(), "a call from default/migrate");
+}
+
+#[tokio::test(start_paused = true)]
 async fn visitors_do_not_prolong_the_timeout_of_a_jobs_call() {
     let running = woken(&[("db", member_in_mode(WakeMode::OnClick))]).await;
     running.orchestrator.jobs.lock().push("export");

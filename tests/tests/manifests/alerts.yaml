@@ -47,6 +47,11 @@ tests:
       - {series: 'slimfaas_function_queue_oldest_ready_seconds{namespace="ill", function="broken"}', values: 0+60x21}
       - {series: 'slimfaas_function_queue_oldest_ready_seconds{namespace="well", function="busy"}', values: 290x21}
 
+      # Neither SlimFaasQueueBehind nor SlimFaasFunctionErrors: an Off period has just ended.
+      - {series: 'slimfaas_function_scheduled_off{namespace="well", function="off"}', values: 1x17 stale}
+      - {series: 'slimfaas_function_queue_oldest_ready_seconds{namespace="well", function="off"}', values: 0+60x21}
+      - {series: 'slimfaas_function_requests_total{namespace="well", function="off", code="5xx"}', values: 0+60x21}
+
       # SlimFaasDeadLetters: one more than before, the first of a new queue; old ones, deleted ones.
       - {series: 'slimfaas_function_dead_letters{namespace="ill", function="broken"}', values: 3x10 4x10}
       - {series: 'slimfaas_function_dead_letters{namespace="ill", function="new"}', values: _x10 1x10}

@@ -52,7 +52,10 @@ spec:
             summary: "{{ $value }} new pods on the node of {{ $labels.namespace }}/{{ $labels.pod }} are open, even if they are private."
             runbook: The API server has not reported them to the agent. Check the agent's log and its connection to the API server.
         - alert: SlimFaasQueueBehind
-          expr: max by (namespace, function) (slimfaas_function_queue_oldest_ready_seconds) > 300
+          # The backlog of an Off period gets the time of a wake.
+          expr: |-
+            max by (namespace, function) (slimfaas_function_queue_oldest_ready_seconds) > 300
+            unless on (namespace, function) max_over_time(slimfaas_function_scheduled_off[10m])
           labels: {severity: warning}
           annotations:
             summary: >-

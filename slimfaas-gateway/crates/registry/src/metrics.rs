@@ -180,6 +180,11 @@ fn register_scaling(instruments: &Instruments, registry: &Arc<Registry>) {
             each_function_with(|function| function.live.decision().reason == Reason::AwaitsTurn),
         )
         .amount(
+            "slimfaas_function_scheduled_off",
+            "1 while the function is stopped by an Off or OnClick period of its schedule.",
+            each_function_with(|function| function.live.decision().is_off()),
+        )
+        .amount(
             "slimfaas_function_rollout_failed",
             "1 while the pods of the function's new template fail to become ready.",
             each_function_with(|function| function.workload.rollout == Rollout::Failed),

@@ -40,6 +40,7 @@ spec:
             sum by (namespace, function) (rate(slimfaas_function_requests_total{code="5xx"}[5m])) > 0.1
             and sum by (namespace, function) (rate(slimfaas_function_requests_total{code="5xx"}[5m]))
             / sum by (namespace, function) (rate(slimfaas_function_requests_total[5m])) > 0.05
+            unless on (namespace, function) max_over_time(slimfaas_function_scheduled_off[10m])
           for: 10m
           labels: {severity: warning}
           annotations:

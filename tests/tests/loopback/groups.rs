@@ -765,6 +765,11 @@ fn sleep_ends_a_hold_but_not_a_period() -> Result<()> {
     wait_for(&gateway, "why shop", "Awake by its schedule")?;
     ensure_fails(&gateway, "sleep shop", "SlimFaas/Schedule keeps it awake")?;
 
+    run(&gateway, "wake shop --for 3h --no-wait")?;
+    wait_for(&gateway, "why shop", "Held awake for another")?;
+    ensure_fails(&gateway, "sleep shop", "any hold has ended, but")?;
+    wait_for(&gateway, "why shop", "Awake by its schedule")?;
+
     run(&gateway, "wake other --for 3h")?;
     wait_for(&gateway, "why other", "Held awake for another")?;
     run(&gateway, "sleep other")?;

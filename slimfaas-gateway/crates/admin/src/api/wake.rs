@@ -314,7 +314,8 @@ fn sleep_refusal(members: &[Arc<Function>]) -> Option<String> {
             && setting != KeepUpSetting::Hold
         {
             let cause = because(&Reason::KeptUp(setting), &member.spec);
-            return Some(format!("{} stays up: {cause}", member.id.name));
+            let name = &member.id.name;
+            return Some(format!("any hold has ended, but {name} stays up: {cause}"));
         }
     }
 

@@ -121,6 +121,12 @@ impl History {
         } else {
             describe(&group, &outlook)
         };
+
+        let mut problems = members.iter().flat_map(|member| member.problems.iter());
+        if problems.any(|problem| problem.key == "SlimFaas/Schedule") {
+            group.state = FunctionState::Attention;
+            group.reason = format!("Check SlimFaas/Schedule. {}", group.reason);
+        }
         Some(group)
     }
 
@@ -647,6 +653,20 @@ mod tests {
             FunctionState::Attention
         );
         assert!(describe(&group, &outlook).ends_with("Slow to start: web."));
+    }
+
+    #[test]
+    fn an_invalid_schedule_needs_attention() {
+        let problem = slimfaas_model::problem::Problem::new("SlimFaas/Schedule", "invalid JSON");
+        let web = FunctionReport {
+            problems: [problem].into(),
+            ..member("web")
+        };
+
+        let group = explain(GroupPhase::Awake, &[], vec![web]);
+
+        assert_eq!(group.state, FunctionState::Attention);
+        assert!(group.reason.starts_with("Check SlimFaas/Schedule."));
     }
 
     #[test]

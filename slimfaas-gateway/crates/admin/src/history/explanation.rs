@@ -78,18 +78,29 @@ impl History {
         let calls = function.live.calls.total();
         let reasons = ReasonList::of_function(function, reading_time());
 
-        // The reasons name these conflicts already.
+        // With an Off period, the owner is taken to accept a sleep only by schedule.
+        let sleeps_by_schedule = || self.registry.view().sleeps_by_schedule(function);
+        let is_accepted =
+            |conflict| function.plan.only_limits_ability(conflict) && sleeps_by_schedule();
         let mut problems = function.problems.to_vec();
+        for conflict in &function.plan.conflicts {
+            if is_accepted(conflict) {
+                problems.retain(|problem| *problem != conflict.to_problem_for(&function.spec));
+            }
+        }
+
+        // The reasons name these conflicts already.
         let mut has_obstacle = false;
         for entry in reasons.entries() {
             if let Some(conflict) = obstacle_behind(function, &entry.up.reason) {
                 problems.retain(|problem| *problem != conflict.to_problem_for(&function.spec));
                 // A group shows the obstacles that keep all its members up.
-                has_obstacle |=
-                    function.spec.group.is_none() || entry.up.reason == Reason::HarmfulStop;
+                has_obstacle |= entry.up.reason == Reason::HarmfulStop
+                    || (function.spec.group.is_none() && !is_accepted(conflict));
             }
         }
 
+        let stop_blocker = function.services.stop_blocker.as_ref();
         let can_freeze = function.spec.freeze_for.is_some();
         // The record's copy of the queue is up to a second old.
         let queue = self
@@ -112,7 +123,7 @@ impl History {
             start_step: function.live.start.reached().and_then(next_step),
             frozen: can_freeze.then(|| function.frozen_pods()),
             waiting: calls.waiting,
-            stop_blocker: function.services.stop_blocker.as_ref(),
+            stop_blocker: stop_blocker.filter(|_blocker| !sleeps_by_schedule()),
             is_draining: function.live.is_draining(),
             queue: queue.unwrap_or_default(),
             // The record supplies the remaining facts.

@@ -656,6 +656,32 @@ mod tests {
     }
 
     #[test]
+    fn a_member_that_sleeps_only_by_its_off_period_needs_no_attention() {
+        for (mode, needs_attention) in [("Awake", true), ("Off", false)] {
+            let schedule = serde_json::json!({"TimeZoneID": "UTC", "Periods": [{"Mode": mode}]});
+            let annotations = [
+                ("SlimFaas/Group".to_owned(), "shop".to_owned()),
+                ("SlimFaas/Schedule".to_owned(), schedule.to_string()),
+            ];
+            let (spec, _) = slimfaas_config::annotations::parse(&annotations.into());
+            let registry = Registry::new("slimfaas");
+            registry.put(FunctionReport {
+                spec: Arc::new(spec),
+                ..stopped("web")
+            });
+
+            let mut plan = (*registry.view().function(&id("web")).unwrap().plan).clone();
+            plan.conflicts = vec![slimfaas_model::plan::Conflict::HostPort];
+            registry.set_plan(&id("web"), plan);
+
+            let web = Arc::clone(registry.view().function(&id("web")).unwrap());
+            let history = History::new(&registry, None, usize::MAX);
+            let state = history.explain(&web, ReasonDetail::Lasting).state;
+            assert_eq!(state == FunctionState::Attention, needs_attention, "{mode}");
+        }
+    }
+
+    #[test]
     fn an_invalid_schedule_needs_attention() {
         let problem = slimfaas_model::problem::Problem::new("SlimFaas/Schedule", "invalid JSON");
         let web = FunctionReport {

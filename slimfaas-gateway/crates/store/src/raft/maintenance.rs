@@ -112,12 +112,7 @@ pub(super) async fn transfer_leadership_while_aside(context: StoreContext) {
     let mut phases = context.shared.process.phase.subscribe();
     loop {
         wait_or_pending(&mut phases, |phase| *phase == ProcessPhase::StandingAside).await;
-
-        // A peer that stands aside too would hand the leadership back.
-        let serving_nodes = context.shared.serving_nodes.lock().clone();
-        context
-            .transfer_leadership(|node| serving_nodes.contains(&node))
-            .await;
+        context.transfer_leadership().await;
         tokio::time::sleep(ASIDE_POLL_INTERVAL).await;
     }
 }

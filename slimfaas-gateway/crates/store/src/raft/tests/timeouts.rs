@@ -366,23 +366,6 @@ async fn a_node_that_stands_aside_neither_leads_nor_delivers_until_it_resumes() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_hands_over_to_no_node_that_stands_aside_too() {
-    let (cluster, _disks) = start_with_disks(Duration::from_millis(5)).await;
-    let leader = cluster.leader().await;
-    for name in cluster.nodes.keys().filter(|name| **name != leader) {
-        cluster.store(name).stand_aside();
-    }
-    tokio::time::sleep(Duration::from_secs(1)).await;
-
-    cluster.store(&leader).stand_aside();
-
-    for _ in 0..10 {
-        tokio::time::sleep(Duration::from_secs(1)).await;
-        assert_eq!(cluster.leader().await, leader);
-    }
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_leader_that_has_removed_itself_does_not_lead_after_a_restart() {
     let mut cluster = StoreCluster::new();
     let disks = ["a", "b", "c"].map(|name| (name, SimulatedDisk::default()));

@@ -83,8 +83,8 @@ record! {
     pub struct PodCalls {
         /// Requests that hold a slot.
         pub in_flight: u32,
-        /// Queued calls that the pod has answered with 202, whose completion report is outstanding.
-        pub awaited_reports: u32,
+        /// The pod has answered a queued call with 202, and its completion report is outstanding.
+        pub awaits_report: bool,
     }
 }
 
@@ -100,7 +100,7 @@ impl BusyPods {
         }
         let sum = self.0.entry(Arc::clone(pod)).or_default();
         sum.in_flight = sum.in_flight.saturating_add(calls.in_flight);
-        sum.awaited_reports = sum.awaited_reports.saturating_add(calls.awaited_reports);
+        sum.awaits_report |= calls.awaits_report;
     }
 
     /// Returns the calls on a pod, or `None` if it is idle.

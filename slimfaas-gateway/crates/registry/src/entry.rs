@@ -257,7 +257,7 @@ impl Entry {
         for endpoint in self.endpoints.values().chain(&self.former_endpoints) {
             let calls = PodCalls {
                 in_flight: if has_calls { endpoint.in_flight() } else { 0 },
-                awaited_reports: endpoint.accepted.get(),
+                awaits_report: endpoint.accepted.get() > 0,
             };
             busy.add(&endpoint.pod, calls);
         }

@@ -16,7 +16,7 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_orchestrator::{Orchestrator, RemovalOrder, ScaleError, Scaling};
 use slimfaas_platform::clock::{self, Instant, Tick};
 use slimfaas_registry::Registry;
-use slimfaas_registry::cordon::{BusyPods, Cordon, CordonChange, PodCalls};
+use slimfaas_registry::cordon::{BusyPods, Cordon, CordonChange};
 use slimfaas_registry::live::Live;
 use slimfaas_registry::pod::PodState;
 use slimfaas_registry::view::Function;
@@ -351,27 +351,7 @@ impl ScaleDown {
                 busy.add(pod, calls);
             }
         }
-
-        if let Some(function) = self.registry.view().function(&scaling.function) {
-            add_unassigned_reports(function, &mut busy);
-        }
         Ok(busy)
-    }
-}
-
-/// Counts the awaited reports whose pod no gateway knows, as after a restart, against every pod.
-fn add_unassigned_reports(function: &Function, busy: &mut BusyPods) {
-    let mut unassigned = function.live.queue().accepted;
-    for (_, calls) in busy.iter() {
-        unassigned = unassigned.saturating_sub(calls.awaited_reports);
-    }
-
-    let calls = PodCalls {
-        in_flight: 0,
-        awaited_reports: unassigned,
-    };
-    for pod in &function.pods {
-        busy.add(&pod.name, calls);
     }
 }
 

@@ -327,25 +327,6 @@ async fn waits_for_a_completion_report() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn waits_for_a_completion_report_whose_pod_no_gateway_knows() {
-    let cluster = Arc::new(TestCluster::new(RemovalOrder::HighestOrdinal));
-    let live = Arc::clone(&cluster.leader.view().function(&id()).unwrap().live);
-    let accepted = |accepted| QueueCounts {
-        accepted,
-        ..QueueCounts::default()
-    };
-    let known = cluster.call("f-0");
-    known.endpoint.accepted.enter();
-    live.publish_queue(accepted(2));
-
-    let _running = cluster.scale_down(2);
-    assert!(cluster.scaled_after(40 * MINUTE).await.is_empty());
-
-    live.publish_queue(accepted(1));
-    assert_eq!(cluster.scaled_after(MINUTE).await, ["2 [f-2]"]);
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_victim_serves_again_with_its_calls_when_the_load_returns() {
     let cluster = Arc::new(TestCluster::new(RemovalOrder::HighestOrdinal));
     let _call = cluster.call("f-2");

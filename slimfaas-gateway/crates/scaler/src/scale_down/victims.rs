@@ -90,7 +90,7 @@ pub(super) fn is_drained(
 ) -> bool {
     match calls {
         None => true,
-        Some(calls) => calls.awaited_reports == 0 && cordoned_for > timeout,
+        Some(calls) => !calls.awaits_report && cordoned_for > timeout,
     }
 }
 
@@ -106,7 +106,7 @@ mod tests {
         let in_flight = u32::try_from(text.matches('*').count()).unwrap();
         let calls = PodCalls {
             in_flight,
-            awaited_reports: 0,
+            awaits_report: false,
         };
         Candidate {
             name: text.trim_end_matches(['*', '~', '?', '!']).into(),
@@ -171,14 +171,15 @@ mod tests {
         let timeout = Duration::from_secs(10);
         assert!(is_drained(None, Duration::ZERO, timeout));
 
-        for (awaited_reports, seconds, expected) in [(0, 10, false), (0, 11, true), (1, 11, false)]
+        for (awaits_report, seconds, expected) in
+            [(false, 10, false), (false, 11, true), (true, 11, false)]
         {
             let calls = PodCalls {
                 in_flight: 1,
-                awaited_reports,
+                awaits_report,
             };
             let actual = is_drained(Some(calls), Duration::from_secs(seconds), timeout);
-            assert_eq!(actual, expected, "{awaited_reports} {seconds}");
+            assert_eq!(actual, expected, "{awaits_report} {seconds}");
         }
     }
 }

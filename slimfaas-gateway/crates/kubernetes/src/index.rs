@@ -252,15 +252,6 @@ impl Index {
         )
     }
 
-    /// Stores the UID of a namespace, and returns its workloads if that is a change.
-    pub(crate) fn set_namespace_uid(&mut self, name: &str, uid: &Uid) -> Vec<FunctionId> {
-        let former = self.namespaces.uids.insert(name.into(), Uid::clone(uid));
-        if former.as_ref() == Some(uid) {
-            return Vec::new();
-        }
-        function_ids(self.workloads.in_namespace(name))
-    }
-
     /// Stores the mesh settings of a namespace, and returns the workloads that they may affect.
     pub(crate) fn set_namespace_mesh(
         &mut self,

@@ -159,7 +159,6 @@ impl KubeOrchestrator {
         let intake = FactIntake::new(&namespaces, options.memory_limit);
         let mut index = Index::new(options.templates.clone(), options.initial_environment());
         index.defers_parsing = true;
-        index.namespaces.own = Some(Arc::clone(registry.view().own_namespace()));
         index.set_served(BTreeSet::new(), Listing::Nothing);
         registry.set_listing(Listing::Nothing);
 

@@ -513,12 +513,12 @@ impl KubeWorker {
         }
         self.namespaces
             .insert(Arc::clone(&namespace), settings.problems);
-
-        let affected = self
-            .kube
+        self.kube
             .index_mut()
-            .set_namespace_uid(&namespace, &facts.uid);
-        self.unpublished.functions.extend(affected);
+            .namespaces
+            .uids
+            .insert(Arc::clone(&namespace), facts.uid);
+
         let affected = self
             .kube
             .index_mut()

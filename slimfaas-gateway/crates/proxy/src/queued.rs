@@ -25,5 +25,4 @@ pub use self::enqueue::{
 pub use self::options::{CallHeaders, Delay, Header, KeyScope, ScopedKey, header_list};
 pub use crate::authorize::callback_url::CallbackReceiver;
 pub use crate::authorize::delivery::{DeliveryDenied, JobRules};
-pub use crate::authorize::provenance::scheduled_provenance;
 pub use crate::upstream::response::{ResponsePart, ResponseSink};

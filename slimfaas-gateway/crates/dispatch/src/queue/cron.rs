@@ -16,8 +16,6 @@ use slimfaas_model::queue::request::{PayloadHead, QueuedBody};
 use slimfaas_model::spec::ScheduledCall;
 use slimfaas_model::time::cron::ConcurrencyPolicy;
 use slimfaas_platform::workers::changed_or_pending;
-use slimfaas_proxy::headers::PROVENANCE;
-use slimfaas_proxy::queued::scheduled_provenance;
 use slimfaas_registry::Registry;
 use slimfaas_registry::view::{Function, View};
 use slimfaas_store::state::jobs::command::JobCommand;
@@ -210,7 +208,7 @@ fn tick_command(
     call: &ScheduledCall,
 ) -> Command {
     let body = call.body.clone().unwrap_or_default();
-    let head = request_head(function, call, &body, planned_ms);
+    let head = request_head(call, &body, planned_ms);
     let request = head
         .internal(true)
         .with_body(&QueuedBody::Inline(body.into()));
@@ -233,12 +231,7 @@ fn tick_command(
     }
 }
 
-fn request_head(
-    function: &Function,
-    call: &ScheduledCall,
-    body: &str,
-    planned_ms: u64,
-) -> PayloadHead {
+fn request_head(call: &ScheduledCall, body: &str, planned_ms: u64) -> PayloadHead {
     let planned: DateTime<Utc> = DateTime::UNIX_EPOCH + Duration::from_millis(planned_ms);
     let planned = planned.to_rfc3339_opts(SecondsFormat::Secs, true);
     let length = body.len().to_string();
@@ -251,11 +244,6 @@ fn request_head(
         headers.push(("content-type", content_type.as_bytes()));
     } else if !body.is_empty() {
         headers.push(("content-type", guess_content_type(body).as_bytes()));
-    }
-
-    let provenance = scheduled_provenance(function);
-    if let Some(value) = &provenance {
-        headers.push((PROVENANCE, value.as_bytes()));
     }
 
     let method = call.method.as_deref().unwrap_or("POST");

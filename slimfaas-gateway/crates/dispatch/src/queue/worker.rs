@@ -979,7 +979,6 @@ fn decode(
             _ => CallAttempt::Retry { after: None },
         },
         is_last_try: assignment.is_last_try,
-        is_replayed_denial: assignment.is_replayed_denial,
         timeout: Duration::from_millis(assignment.timeout_ms),
         response: None,
         accepted: None,

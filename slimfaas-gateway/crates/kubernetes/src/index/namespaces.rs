@@ -46,8 +46,6 @@ pub(crate) struct NamespaceIndex {
     /// `None` for a Namespace that has never been readable.
     annotations: BTreeMap<Arc<str>, Option<NamespaceAnnotations>>,
     pub(crate) uids: BTreeMap<Arc<str>, Uid>,
-    /// The gateway's namespace.
-    pub(crate) own: Option<Arc<str>>,
     /// The name of one object that is too large to read, for each namespace that has any.
     pub(crate) oversized: BTreeMap<Arc<str>, Arc<str>>,
 }
@@ -58,7 +56,6 @@ impl NamespaceIndex {
             served: ServedNamespaces::ALL,
             annotations: BTreeMap::new(),
             uids: BTreeMap::new(),
-            own: None,
             oversized: BTreeMap::new(),
         }
     }
@@ -88,14 +85,6 @@ impl NamespaceIndex {
         self.annotations.remove(name);
         self.uids.remove(name);
         has_changed
-    }
-
-    /// Returns the UID of a namespace, unless it is the gateway's.
-    pub(super) fn tenant_uid(&self, name: &str) -> Option<Uid> {
-        if self.own.as_deref() == Some(name) {
-            return None;
-        }
-        self.uids.get(name).cloned()
     }
 
     pub(crate) fn with_uid(&self, uid: &Uid) -> Option<Arc<str>> {

@@ -51,7 +51,6 @@ pub(super) fn report(index: &Index, id: &FunctionId) -> Option<FunctionReport> {
                 .pods
                 .of_workload(workload)
                 .any(TrackedPod::has_http_probe),
-            tenant_uid: index.namespaces.tenant_uid(&id.namespace),
             has_network_policies: index.policies.may_restrict(&id.namespace),
             lost_pods: thaws::lost_pods(&index.pods, workload, &parsed.spec),
             operated: operated_state(&index.pods, workload, parsed).map(Arc::new),

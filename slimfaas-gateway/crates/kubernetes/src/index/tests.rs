@@ -128,21 +128,6 @@ fn unready_pod(uid: &str, controller: &str, ip: &str) -> PodFacts {
     }
 }
 
-#[test]
-fn a_function_has_the_uid_of_its_namespace_unless_that_is_the_gateways() {
-    let tenant_uid = |index: &Index| index.report(&id("f")).unwrap().workload.tenant_uid;
-    let mut index = index();
-    index.put_workload(function("u", "f"));
-
-    for uid in ["first", "second"] {
-        assert_eq!(index.set_namespace_uid(DEMO, &uid.into()), [id("f")]);
-        assert_eq!(tenant_uid(&index).as_deref(), Some(uid));
-    }
-
-    index.namespaces.own = Some(DEMO.into());
-    assert_eq!(tenant_uid(&index), None);
-}
-
 fn names(index: &Index, function: &str) -> Vec<String> {
     let report = index.report(&id(function)).expect("a function");
     report.pods.iter().map(|pod| pod.name.to_string()).collect()

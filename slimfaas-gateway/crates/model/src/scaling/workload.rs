@@ -49,9 +49,6 @@ pub struct WorkloadState {
     pub wake_step: Option<WakeStep>,
     /// One of the probes that the gateway runs sends an HTTP request.
     pub has_http_probe: bool,
-    /// UID of the workload's Namespace, which tells it from a deleted one of the same name. `None`
-    /// in the gateway's namespace, whose deletion takes the store along.
-    pub tenant_uid: Option<Arc<str>>,
     /// The namespace has NetworkPolicies, or they cannot be read.
     pub has_network_policies: bool,
     /// Name of a Job of the member's group that has a running pod, or has just had one.

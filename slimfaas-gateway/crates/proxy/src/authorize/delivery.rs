@@ -17,9 +17,6 @@ pub enum DeliveryDenied {
     /// The caller may not use the path or the subscription.
     #[error("the function, path or subscription is private now, and the caller is not internal")]
     Private,
-    /// The function's namespace is not the one for which the request was stored.
-    #[error("the call was stored for an earlier namespace of this name; a replay delivers it")]
-    FormerNamespace,
     /// The function takes no HTTP requests.
     #[error("the function is a TCP function now, and receives no HTTP requests")]
     Tcp,

@@ -8,7 +8,6 @@ use slimfaas_model::access::caller::Caller;
 use slimfaas_model::access::visibility::Trust;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::net::percent;
-use slimfaas_registry::view::Function;
 
 /// The sender of a stored request, and its way in. The default is a call that no pod has sent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -19,8 +18,6 @@ pub(crate) struct Provenance {
     pub(crate) event: Option<String>,
     /// The origin of the request, if it is a result callback.
     pub(crate) callback: Option<CallbackSource>,
-    /// The UID of the namespace for which the request was stored.
-    pub(crate) tenant_uid: Option<String>,
 }
 
 /// The facts with which a callback is compared with `SlimFaas/CallbackUrls` again.
@@ -64,29 +61,12 @@ impl Provenance {
         }
     }
 
-    /// Records the function for which the request is stored.
-    pub(crate) fn addressed_to(self, function: &Function) -> Self {
-        Self {
-            tenant_uid: function.workload.tenant_uid.as_deref().map(str::to_owned),
-            ..self
-        }
-    }
-
-    /// Returns whether the request was stored for an earlier namespace with the name of `function`'s.
-    pub(crate) fn is_for_former_namespace(&self, function: &Function) -> bool {
-        match (&self.tenant_uid, &function.workload.tenant_uid) {
-            (Some(stored), Some(present)) => **stored != **present,
-            _ => false,
-        }
-    }
-
     /// Returns the value of the entry, or `None` if there is nothing to record.
     pub(crate) fn encode(&self) -> Option<String> {
         let callback = self.callback.as_ref();
         let fields = [
             ("workload", self.workload.as_deref()),
             ("event", self.event.as_deref()),
-            ("tenant", self.tenant_uid.as_deref()),
             ("namespace", callback.map(|source| &*source.id.namespace)),
             ("name", callback.map(|source| &*source.id.name)),
             ("kind", callback.map(|source| source.kind.into())),
@@ -112,7 +92,6 @@ impl Provenance {
             workload: field(text, "workload"),
             event: field(text, "event"),
             callback: callback_source(text),
-            tenant_uid: field(text, "tenant"),
         }
     }
 
@@ -132,11 +111,6 @@ impl Provenance {
             None => Caller::Operator,
         }
     }
-}
-
-/// Returns the value of the entry for a call of one of `function`'s own schedules, if it needs one.
-pub fn scheduled_provenance(function: &Function) -> Option<String> {
-    Provenance::default().addressed_to(function).encode()
 }
 
 fn callback_source(text: &str) -> Option<CallbackSource> {
@@ -161,7 +135,6 @@ mod tests {
     fn survives_the_store() {
         let provenance = Provenance {
             workload: Some("web".to_owned()),
-            tenant_uid: Some("0a-1b".to_owned()),
             event: Some("paid workload=é%".to_owned()),
             callback: Some(CallbackSource {
                 kind: SourceKind::Job,

@@ -22,7 +22,6 @@ use slimfaas_registry::{FunctionReport, Registry};
 use super::call::AuthorizedCall;
 use super::callback_url::{CallbackDenied, CallbackPolicy};
 use super::delivery::{AuthorizedDelivery, DeliveryDenied, Originator, authorize_callback};
-use super::provenance::{Provenance, scheduled_provenance};
 use super::role::CallerRole;
 use super::service::ServiceAccess::{AllowAll, CheckEachPath, Deny};
 use super::service::ServiceTraffic::{Proxied, Switched, Unused};
@@ -744,22 +743,4 @@ fn a_result_callback_needs_a_listed_url_that_the_caller_may_reach() {
         let decision = policy.authorize(&url, |_name| Some(Arc::clone(&receiver)));
         assert_eq!(decision.err(), expected, "{caller:?} {url}");
     }
-}
-
-#[test]
-fn a_stored_call_is_not_for_a_new_namespace_of_the_same_name() {
-    let registry = Registry::new("slimfaas");
-    let id = FunctionId::new("shop", "orders");
-    let in_namespace = |uid: &str| {
-        let mut report = report(&id, FunctionSpec::default());
-        report.workload.tenant_uid = Some(uid.into());
-        registry.put(report);
-        Arc::clone(registry.view().function(&id).unwrap())
-    };
-
-    let stored = scheduled_provenance(&in_namespace("first")).unwrap();
-    let provenance = Provenance::decode(stored.as_bytes());
-
-    assert!(!provenance.is_for_former_namespace(&in_namespace("first")));
-    assert!(provenance.is_for_former_namespace(&in_namespace("second")));
 }

@@ -67,8 +67,6 @@ pub struct Delivery {
     pub attempt: CallAttempt,
     /// A failure makes the call a dead letter.
     pub is_last_try: bool,
-    /// An operator has replayed the call after it was denied.
-    pub is_replayed_denial: bool,
     /// Maximum time from sending the request to the end of the response.
     pub timeout: Duration,
     /// Receives the response while it arrives, if the call has a result or a callback.
@@ -193,7 +191,6 @@ async fn deliver(core: Rc<Core>, mut delivery: Delivery, mut drain: drain::Watch
                 provenance,
                 attempt: delivery.attempt,
                 is_last_try: delivery.is_last_try,
-                is_replayed_denial: delivery.is_replayed_denial,
                 timeout,
                 sink,
                 accepted: delivery.accepted,
@@ -305,7 +302,6 @@ struct QueuedAttempt<'a> {
     provenance: Provenance,
     attempt: CallAttempt,
     is_last_try: bool,
-    is_replayed_denial: bool,
     timeout: Duration,
     sink: Option<ResultSink>,
     accepted: Option<oneshot::Sender<Slot>>,
@@ -387,11 +383,6 @@ impl QueuedAttempt<'_> {
         let Some(function) = registry.view().routed_function(self.function).cloned() else {
             return Delivered::Unsent;
         };
-        // Only an operator knows whether a new namespace has the same owner, as after a restore.
-        if self.provenance.is_for_former_namespace(&function) && !self.is_replayed_denial {
-            return Delivered::Denied(DeliveryDenied::FormerNamespace);
-        }
-
         let originator = Originator {
             caller: &self.caller,
             event: self.provenance.event.as_deref(),

@@ -383,7 +383,7 @@ pub(crate) fn accept(
 fn stored_head(function: &Function, call: &CallHead<'_>) -> PayloadHead {
     let provenance = Provenance {
         event: call.event.map(str::to_owned),
-        ..Provenance::of(call.sender).addressed_to(function)
+        ..Provenance::of(call.sender)
     };
     let head = match provenance.encode() {
         Some(value) => {
@@ -508,12 +508,9 @@ pub(crate) fn accept_callback(
             .cloned()
     })?;
 
-    let sender = Provenance::of(policy.caller);
-    let (route, addressed) = match &receiver {
-        CallbackReceiver::Function {
-            route, function, ..
-        } => (route.clone(), sender.addressed_to(function)),
-        CallbackReceiver::Server(_) => (String::new(), sender),
+    let route = match &receiver {
+        CallbackReceiver::Function { route, .. } => route.clone(),
+        CallbackReceiver::Server(_) => String::new(),
     };
     let provenance = Provenance {
         callback: Some(CallbackSource {
@@ -521,7 +518,7 @@ pub(crate) fn accept_callback(
             id: source.id.clone(),
             route,
         }),
-        ..addressed
+        ..Provenance::of(policy.caller)
     };
 
     let mut context = context_headers(headers);

@@ -425,8 +425,6 @@ pub struct Assignment {
     pub try_number: u32,
     /// True if the retry policy allows no further attempt.
     pub is_last_try: bool,
-    /// See [`QueuedRequest::is_replayed_denial`].
-    pub is_replayed_denial: bool,
     /// Function to call.
     pub function: FunctionId,
     /// The client that has sent the request.

@@ -155,8 +155,6 @@ record! {
         pub was_retryable: bool as trailing,
         /// The pod instance whose completion report is awaited, if the gateway knew it.
         pub accepted_by: Option<u64> as trailing,
-        /// An operator has replayed the request after a denial had made it a dead letter.
-        pub is_replayed_denial: bool as trailing,
     }
 }
 

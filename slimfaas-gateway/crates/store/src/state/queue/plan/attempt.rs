@@ -54,7 +54,6 @@ impl Queue {
             attempt: queued.attempts,
             try_number: queued.tries,
             is_last_try: uses_retry && retry::is_last(&queue.policy, queued.tries),
-            is_replayed_denial: queued.is_replayed_denial,
             function: queue.id.clone(),
             client: queued.client,
             timeout_ms,

@@ -94,7 +94,6 @@ impl Queue {
         self.leave_phase(txn, &mut queued)?;
         self.delete_result(txn, id)?;
 
-        queued.is_replayed_denial |= queued.denials > 0;
         queued.tries = 0;
         queued.losses = 0;
         queued.denials = 0;

@@ -258,7 +258,6 @@ fn a_replay_resets_the_counters_of_a_dead_letter_and_keeps_its_history() {
     assert_eq!(machine.reply(0, Command::Replay(id(1))), Reply::Done);
 
     let ready = queued_request(&machine.tables, id(1)).unwrap().unwrap();
-    assert!(ready.is_replayed_denial);
     let counters = [ready.tries, ready.losses, ready.denials, ready.failures];
     assert_eq!(counters, [0; 4]);
     assert!(ready.last_response_start.is_empty());

@@ -586,7 +586,6 @@ impl Model {
             attempt: item.attempts,
             try_number: item.tries,
             is_last_try: item.tries as usize > policy.retry_delays_ms.len(),
-            is_replayed_denial: false,
             function: item.function.clone(),
             client: ClientId::Gateway,
             timeout_ms: policy.timeout_ms,

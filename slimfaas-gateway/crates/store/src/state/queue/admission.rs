@@ -5,7 +5,6 @@
 //! of a function's queue. A gateway applies the shares before it proposes a call, and the state
 //! machine applies them again.
 
-use slimfaas_model::function::StoredPart;
 use slimfaas_model::net::client::{ClientId, Tenant};
 use slimfaas_model::share::{self, Headroom, Share};
 use slimfaas_model::spec::WhenFull;
@@ -70,8 +69,6 @@ pub struct StoreUsage {
     /// The data of the queue's largest holder.
     largest: Amount,
     when_full: WhenFull,
-    /// The queue has a function's callbacks to other servers.
-    is_for_callbacks: bool,
 }
 
 impl StoreUsage {
@@ -99,7 +96,6 @@ impl StoreUsage {
             elsewhere: everywhere - holding.unwrap_or_default(),
             largest: largest.unwrap_or_default(),
             when_full: queue.map_or(WhenFull::Reject, |queue| queue.policy.when_full),
-            is_for_callbacks: queue.is_some_and(|queue| queue.id.is_part(StoredPart::Callbacks)),
         }
     }
 
@@ -111,15 +107,9 @@ impl StoreUsage {
         }
 
         let own = &self.client;
-        let dead_calls = own.dead_letters - own.dead_callbacks;
-        let responses = if self.is_for_callbacks {
-            own.dead_responses
-        } else {
-            own.result_responses
-        };
         let evictable = QueueHolding {
-            calls: dead_calls + own.statuses() + Amount::bytes(own.keys.bytes),
-            responses,
+            calls: own.dead_letters + own.statuses() + Amount::bytes(own.keys.bytes),
+            responses: own.responses,
             ..QueueHolding::default()
         };
         Self {

@@ -43,12 +43,6 @@ record! {
         pub callbacks: Amount,
         /// The charge to the room for responses, of unread results and undelivered callbacks.
         pub responses: Amount,
-        /// The part of `responses` that unread results take.
-        pub result_responses: Amount,
-        /// The part of `responses` that dead callbacks take.
-        pub dead_responses: Amount,
-        /// The part of `dead_letters` that are result callbacks.
-        pub dead_callbacks: Amount,
     }
 }
 
@@ -56,7 +50,7 @@ tagged! {
     /// A kind of data that a call leaves behind.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub enum FinishedKind {
-        /// One of [`QueueHolding::dead_letters`] that is not a result callback.
+        /// See [`QueueHolding::dead_letters`].
         DeadLetter = 0,
         /// See [`QueueHolding::keys`].
         Key = 1,
@@ -64,20 +58,6 @@ tagged! {
         UnreadResult = 2,
         /// See [`QueueHolding::read_results`].
         ReadResult = 3,
-        /// See [`QueueHolding::dead_responses`].
-        DeadResponse = 4,
-    }
-}
-
-impl FinishedKind {
-    /// Returns the kind of a dead letter, or `None` if its eviction would make no room. A callback
-    /// is not charged to its queue's room for calls, so it can only make room for responses.
-    pub(super) fn of_dead_letter(queued: &QueuedRequest) -> Option<Self> {
-        match queued.carries() {
-            None => Some(Self::DeadLetter),
-            Some(response) if response.bytes > 0 => Some(Self::DeadResponse),
-            Some(_) => None,
-        }
     }
 }
 
@@ -107,10 +87,6 @@ impl QueueHolding {
             holding.calls.bytes -= response.bytes;
             holding.callbacks = holding.calls;
             holding.responses = response_charge(response.bytes, queued.body_file);
-            if queued.is_dead() {
-                holding.dead_callbacks = holding.dead_letters;
-                holding.dead_responses = holding.responses;
-            }
         }
         holding
     }
@@ -130,7 +106,6 @@ impl QueueHolding {
             holding.unread_results = amount;
             holding.calls = holding.statuses();
             holding.responses = response_charge(bytes, file);
-            holding.result_responses = holding.responses;
         }
         holding
     }
@@ -174,9 +149,6 @@ impl QueueHolding {
             callbacks: operation(self.callbacks, other.callbacks),
             calls: operation(self.calls, other.calls),
             responses: operation(self.responses, other.responses),
-            result_responses: operation(self.result_responses, other.result_responses),
-            dead_responses: operation(self.dead_responses, other.dead_responses),
-            dead_callbacks: operation(self.dead_callbacks, other.dead_callbacks),
         }
     }
 }

@@ -130,9 +130,7 @@ impl Queue {
         self.evictions += 1;
         let totals = &mut self.function_mut(function)?.totals;
         match item.kind {
-            FinishedKind::DeadLetter | FinishedKind::DeadResponse => {
-                totals.evicted_dead_letters += 1
-            }
+            FinishedKind::DeadLetter => totals.evicted_dead_letters += 1,
             FinishedKind::Key => totals.evicted_keys += 1,
             FinishedKind::UnreadResult => totals.evicted_results += 1,
             FinishedKind::ReadResult => {}
@@ -178,7 +176,7 @@ impl Queue {
     fn delete_item(&mut self, txn: &mut Txn<'_, impl Tables>, item: &IndexedItem) -> Result<()> {
         let id = RequestId(item.name);
         match item.kind {
-            FinishedKind::DeadLetter | FinishedKind::DeadResponse => {
+            FinishedKind::DeadLetter => {
                 let dead = index::queued_request(txn.tables, id, StateTable::Finished, &id.0)?;
                 self.remove(txn, id, dead)
             }

@@ -201,12 +201,11 @@ fn index_rows(queued: &QueuedRequest) -> Vec<(StateTable, Vec<u8>)> {
             ]
         }
         RequestPhase::Dead { order, .. } => {
-            let mut keys = vec![(StateTable::Dead, pair(function, order).into())];
-            if let Some(kind) = FinishedKind::of_dead_letter(queued) {
-                let by_client = finished_key(function, kind, queued.client, order);
-                keys.push((StateTable::Finished, by_client));
-            }
-            keys
+            let by_client = finished_key(function, FinishedKind::DeadLetter, queued.client, order);
+            vec![
+                (StateTable::Dead, pair(function, order).into()),
+                (StateTable::Finished, by_client),
+            ]
         }
         RequestPhase::Accepted { .. } => {
             let Some(pod) = queued.accepted_by else {

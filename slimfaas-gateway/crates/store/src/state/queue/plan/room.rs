@@ -45,11 +45,11 @@ impl<'a> QueueAccount<'a> {
 
     /// Returns the kinds of data whose eviction frees this room.
     fn evictable(&self) -> &'static [FinishedKind] {
-        use FinishedKind::{DeadLetter, DeadResponse, Key, UnreadResult};
+        use FinishedKind::{DeadLetter, Key, UnreadResult};
 
         match self.room {
             Room::Calls => &[DeadLetter, Key, UnreadResult],
-            Room::Responses if self.queue.is_part(StoredPart::Callbacks) => &[DeadResponse],
+            Room::Responses if self.queue.is_part(StoredPart::Callbacks) => &[DeadLetter],
             Room::Responses => &[UnreadResult],
         }
     }

@@ -162,8 +162,8 @@ async fn authorize(api: &Api, request: &ApiRequest<'_>) -> Result<SampleScope, R
     }
 }
 
-/// Returns the answer of the gateway that has samples, which is the one that scales. If none has
-/// any, this gateway answers.
+/// Returns the answer of the gateway that scales, which has the samples. Without a leader, this
+/// gateway answers.
 async fn ask_any_gateway(
     api: &Api,
     scope: SampleScope,
@@ -192,7 +192,7 @@ async fn ask_any_gateway(
     api.threads.query.run(work).await
 }
 
-/// Returns `None` if no peer has samples, and fails if a silent one may have some.
+/// Returns `None` if no peer leads, and fails if a silent one may.
 fn first_answer<T>(replies: PeerReplies<Option<T>>) -> Result<Option<T>, Rejection> {
     let answer = replies.received.into_iter().find_map(|(_, answer)| answer);
     if answer.is_none() && !replies.missing.is_empty() {
@@ -201,13 +201,13 @@ fn first_answer<T>(replies: PeerReplies<Option<T>>) -> Result<Option<T>, Rejecti
     Ok(answer)
 }
 
-/// Answers the query of another gateway, unless this one has no samples either. Blocks.
+/// Answers the query of another gateway, if this one scales. Blocks.
 pub(super) fn answer_peer(
     api: &Api,
     scope: &SampleScope,
     query: SampleQuery,
 ) -> Option<SampleAnswer> {
-    if api.samples.is_empty() {
+    if !api.history.is_leader() {
         return None;
     }
 
@@ -259,7 +259,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_silent_peer_is_not_taken_for_one_without_samples() {
+    fn a_silent_peer_is_not_taken_for_a_follower() {
         for (answer, missing, expected) in [
             (Some(7), vec!["slimfaas-2".to_owned()], Ok(Some(7))),
             (None, vec![], Ok(None)),

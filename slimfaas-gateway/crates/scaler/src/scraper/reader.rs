@@ -72,12 +72,6 @@ impl SampleReader {
         memory
     }
 
-    /// Returns whether this gateway follows the triggers of no function.
-    pub fn is_empty(&self) -> bool {
-        let all = self.0.lock();
-        all.values().all(|shared| shared.strong_count() == 0)
-    }
-
     fn memory(&self, function: &FunctionId) -> Option<Arc<Mutex<TriggerMemory>>> {
         self.0.lock().get(function)?.upgrade()
     }

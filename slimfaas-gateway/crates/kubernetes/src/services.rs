@@ -497,12 +497,7 @@ impl SwitchWorker {
             .callers
             .update(reported, |caller| index.policy_caller(caller), now);
 
-        let mut slices = state.slices.values();
-        let cut_off = slices.find_map(|slice| slice.cut_off_caller.as_ref());
-        state.callers.restore_cut_off(cut_off, now);
-
         let examined = state.callers.examine(&index, function, now);
-        state.cut_off_caller = examined.cut_off;
         state.recorded_callers = examined.to_record;
         examined.conflict
     }

@@ -36,9 +36,6 @@ const READY_PODS: &str = "slimfaas.io/ready-pods";
 const HOLDS_OUTSIDERS: &str = "slimfaas.io/holds-outsiders";
 const CALLERS: &str = "slimfaas.io/callers";
 
-/// Precedes the entry of [`CALLERS`] that is cut off.
-const CUT_OFF_MARK: &str = "!";
-
 /// Maximum number of endpoints, and of ready pods, in a slice. A tenant may have written it.
 pub const ENDPOINTS_MAX: usize = 16;
 /// Maximum number of callers in a slice.
@@ -81,8 +78,6 @@ pub struct ServiceSlice {
     /// The function's known callers that a policy restricts. A new gateway could not learn them
     /// during a sleep. None has a comma in its name.
     pub callers: Vec<FunctionId>,
-    /// The one of `callers` that could not wake the function.
-    pub cut_off_caller: Option<FunctionId>,
 }
 
 /// One port of a slice.
@@ -145,7 +140,6 @@ impl ServiceSlice {
             ready_pods: Vec::new(),
             holds_outsiders: false,
             callers: Vec::new(),
-            cut_off_caller: None,
         }
     }
 
@@ -178,7 +172,6 @@ impl ServiceSlice {
             ready_pods: read_list(object, READY_PODS, ENDPOINTS_MAX),
             holds_outsiders: annotation(object, HOLDS_OUTSIDERS).is_some(),
             callers: read_callers(object),
-            cut_off_caller: read_cut_off_caller(object),
         })
     }
 
@@ -248,7 +241,7 @@ impl ServiceSlice {
             ),
             (OPERATOR_PORTS, write_list(self.operator_ports.iter())),
             (READY_PODS, write_list(self.ready_pods.iter())),
-            (CALLERS, write_callers(self)),
+            (CALLERS, write_list(self.callers.iter())),
         ]);
         annotations.retain(|_, text| !text.is_empty());
 
@@ -320,35 +313,16 @@ fn read_list<T: FromStr>(object: &EndpointSlice, key: &str, limit: usize) -> Vec
     items.filter_map(|item| item.parse().ok()).collect()
 }
 
-fn write_callers(slice: &ServiceSlice) -> String {
-    write_list(slice.callers.iter().map(|caller| {
-        if slice.cut_off_caller.as_ref() == Some(caller) {
-            format!("{CUT_OFF_MARK}{caller}")
-        } else {
-            caller.to_string()
-        }
-    }))
-}
-
 fn read_callers(object: &EndpointSlice) -> Vec<FunctionId> {
-    read_list::<String>(object, CALLERS, RECORDED_CALLERS_MAX)
-        .iter()
-        .filter_map(|entry| parse_caller(entry.trim_start_matches(CUT_OFF_MARK)))
-        .collect()
-}
-
-fn read_cut_off_caller(object: &EndpointSlice) -> Option<FunctionId> {
-    read_list::<String>(object, CALLERS, RECORDED_CALLERS_MAX)
-        .iter()
-        .find_map(|entry| parse_caller(entry.strip_prefix(CUT_OFF_MARK)?))
-}
-
-fn parse_caller(text: &str) -> Option<FunctionId> {
-    let (namespace, name) = text.split_once('/')?;
-    if namespace.len().max(name.len()) > NAME_MAX {
-        return None;
+    let mut callers = Vec::new();
+    for caller in read_list::<String>(object, CALLERS, RECORDED_CALLERS_MAX) {
+        if let Some((namespace, name)) = caller.split_once('/')
+            && namespace.len().max(name.len()) <= NAME_MAX
+        {
+            callers.push(FunctionId::new(namespace, name));
+        }
     }
-    Some(FunctionId::new(namespace, name))
+    callers
 }
 
 fn read_ports(object: &EndpointSlice) -> Option<Vec<SlicePort>> {
@@ -484,7 +458,6 @@ mod tests {
                 FunctionId::new("tools", "report"),
                 FunctionId::new("a", "b/c"),
             ],
-            cut_off_caller: Some(FunctionId::new("tools", "report")),
             ..ServiceSlice::new(&function, "orders-http", RoutePath::Switched, false)
         }
     }

@@ -50,8 +50,6 @@ pub(super) struct SwitchedFunction {
     pub(super) callers: KnownCallers,
     /// Those of the callers that the slices should record.
     pub(super) recorded_callers: Vec<FunctionId>,
-    /// The one of them that could not wake the function.
-    pub(super) cut_off_caller: Option<FunctionId>,
 
     // Only the leader has the following.
     pub(super) switch: Option<Switch>,
@@ -376,11 +374,6 @@ impl SwitchedFunction {
         slice.operator_ports = frontend.operator_ports.to_vec();
         slice.includes_unready_pods = frontend.includes_unready_pods;
         slice.callers.clone_from(&self.recorded_callers);
-        if let Some(caller) = &self.cut_off_caller
-            && slice.callers.contains(caller)
-        {
-            slice.cut_off_caller = Some(caller.clone());
-        }
 
         for port in &frontend.ports {
             if let Some(&number) = self.ports.get(&frontend.target(&facts.id, port)) {

@@ -7,7 +7,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use slimfaas_kube_objects::network_policy::CompactLabels;
 use slimfaas_kube_objects::object::Uid;
 use slimfaas_kube_objects::services::slice::RECORDED_CALLERS_MAX;
 use slimfaas_model::function::FunctionId;
@@ -219,8 +218,6 @@ pub(super) struct KnownCallers {
     workloads: BTreeMap<FunctionId, KnownCaller>,
     /// The last time at which a client that is no pod was reported.
     outsider_seen_at: Option<Instant>,
-    /// The caller that the slices have last named as cut off.
-    recorded_cut_off: Option<FunctionId>,
 }
 
 struct KnownCaller {
@@ -233,8 +230,6 @@ struct KnownCaller {
 pub(super) struct ExaminedCallers {
     /// The reason why one of them could not wake the function.
     pub(super) conflict: Option<PolicyConflict>,
-    /// The workload that the conflict is about.
-    pub(super) cut_off: Option<FunctionId>,
     /// The callers that must outlast a restart of the gateways.
     pub(super) to_record: Vec<FunctionId>,
 }
@@ -254,8 +249,8 @@ impl KnownCallers {
 
         let is_restricted =
             |caller: &FunctionId| limit.is_some() || policies.restricts_egress(&caller.namespace);
-        let first = cut_off.as_ref().map(|(caller, _)| caller.id.clone());
-        let to_record = self.to_record(first.as_ref(), is_restricted);
+        let first = cut_off.as_ref().map(|(caller, _)| &caller.id);
+        let to_record = self.to_record(first, is_restricted);
 
         let admits_only_pods = limit.is_some_and(|list| list.networks.is_empty());
         let conflict = match cut_off {
@@ -270,7 +265,6 @@ impl KnownCallers {
         };
         ExaminedCallers {
             conflict,
-            cut_off: first,
             to_record,
         }
     }
@@ -334,29 +328,6 @@ impl KnownCallers {
         }
     }
 
-    /// Adds the caller that the slices name as cut off, although it has no pod, as between the runs
-    /// of a daily Job. Its labels are unknown until its next pod. It is added only once, or its own
-    /// record would keep it from expiring.
-    pub(super) fn restore_cut_off(&mut self, recorded: Option<&FunctionId>, now: Instant) {
-        if self.recorded_cut_off.as_ref() == recorded {
-            return;
-        }
-        self.recorded_cut_off = recorded.cloned();
-
-        if let Some(id) = recorded
-            && !self.workloads.contains_key(id)
-            && self.make_room(&id.namespace, now)
-        {
-            let pods = PolicyCaller {
-                id: id.clone(),
-                labels: CompactLabels::default(),
-                address: None,
-            };
-            let known = KnownCaller { pods, seen_at: now };
-            self.workloads.insert(id.clone(), known);
-        }
-    }
-
     /// Returns whether a further caller of a namespace fits, if necessary in place of the one of that
     /// namespace that has been without pods for longest.
     fn make_room(&mut self, namespace: &str, now: Instant) -> bool {
@@ -381,6 +352,7 @@ impl KnownCallers {
 
 #[cfg(test)]
 mod tests {
+    use slimfaas_kube_objects::network_policy::CompactLabels;
     use slimfaas_platform::clock;
 
     use super::TrialDemand::{Deferred, Once, UntilConnected};
@@ -526,22 +498,6 @@ mod tests {
         callers.update(ReportedCallers::default(), |_| None, now + CALLER_LIFETIME);
         assert_eq!(callers.iter().count(), 0);
         assert!(callers.has_outsider(now) && !callers.has_outsider(now + CALLER_LIFETIME));
-    }
-
-    #[test]
-    fn a_new_gateway_knows_a_cut_off_caller_without_pods_for_a_day() {
-        let report = FunctionId::new("tools", "report");
-        let mut callers = KnownCallers::default();
-        let start = clock::now();
-
-        for (hours, is_known) in [(0, true), (24, true), (25, false), (26, false)] {
-            let now = start + Duration::from_hours(hours);
-            callers.update(ReportedCallers::default(), |_| None, now);
-            callers.restore_cut_off(Some(&report), now);
-
-            let found = callers.iter().any(|caller| caller.id == report);
-            assert_eq!(found, is_known, "after {hours} h");
-        }
     }
 
     #[test]

@@ -576,27 +576,6 @@ fn obstacle_of_report(index: &Index) -> Option<PolicyConflict> {
 }
 
 #[test]
-fn a_caller_with_unknown_labels_is_an_obstacle_if_a_policy_may_cut_it_off() {
-    let mut index = with_policy("none", "ingress: []");
-    let labels = json!({"kubernetes.io/metadata.name": "shop"});
-    let spec = json!({
-        "podSelector": {"matchLabels": {"app": "report"}},
-        "egress": [{"to": [{"namespaceSelector": {"matchLabels": labels}}]}],
-    });
-    let policy = PolicyFacts::of(object("tools", "egress", &spec)).unwrap();
-    index.policies.put(policy);
-
-    let report = PolicyCaller {
-        id: FunctionId::new("tools", "report"),
-        labels: CompactLabels::default(),
-        address: None,
-    };
-    let policies = &index.policies;
-    let found = policies.first_cut_off(&index.workloads, &db(), &[5432].into(), &[&report]);
-    assert!(found.is_some());
-}
-
-#[test]
 fn a_caller_that_cannot_use_the_gateways_is_an_obstacle() {
     let mut index = with_policy("none", "ingress: []");
     let allow_egress = |index: &mut Index, namespaces: &[&str]| {

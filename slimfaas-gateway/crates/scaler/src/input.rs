@@ -468,7 +468,7 @@ impl TrackedFunction {
         if let Some(observed) = self.observed_mode
             && observed.mode.is_off()
         {
-            self.expire_uses_while_off(input, observed, now);
+            self.expire_uses_while_off(input, observed, tick);
         }
 
         // A sleep that is older than this gateway may have followed a request that it never saw.
@@ -487,30 +487,12 @@ impl TrackedFunction {
         }
     }
 
-    /// Drops all use by programs. Then adds the Job of a release during `Off`, and the calls that
-    /// count during `OnClick`.
-    fn expire_uses_while_off(
-        &self,
-        input: &mut ScaleInput<'_>,
-        observed: ObservedMode,
-        now: Moment,
-    ) {
-        let tick = Tick::of(now.at);
-        let off_for = observed.since.until(tick);
+    /// Drops all use by programs, and then adds the calls that count during `OnClick`.
+    fn expire_uses_while_off(&self, input: &mut ScaleInput<'_>, observed: ObservedMode, now: Tick) {
         let ongoing_traffic = input
             .uses
             .only(|reason| reason.is_traffic() && *reason != Reason::Call);
-        input.ignore_use(off_for);
-
-        // A Job that is older than the period only delays the stop.
-        if observed.mode == WakeMode::Off
-            && let Some(job) = &self.function.workload.manual_job
-            && let Some(created_at) = DateTime::from_timestamp(job.created_at, 0)
-            && between(created_at, now.utc) <= off_for
-        {
-            let reason = Reason::RunningJob(Arc::clone(&job.name));
-            input.uses.add_ongoing(reason);
-        }
+        input.ignore_use(observed.since.until(now));
 
         if observed.serves_job_or_hold
             && let Some(call) = &self.counted_call
@@ -518,7 +500,7 @@ impl TrackedFunction {
             input.uses.append(ongoing_traffic);
             if call.target == self.function.id {
                 let reason = Reason::CalledForJobOrHold(call.caller.clone());
-                input.uses.add_ended(reason, Some(call.at.until(tick)));
+                input.uses.add_ended(reason, Some(call.at.until(now)));
             }
         }
     }

@@ -21,10 +21,8 @@ use slimfaas_kube_objects::workload::writers::Declarations;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::scaling::group::{GroupId, GroupPhase};
 use slimfaas_model::scaling::schedule::{CalendarState, Schedule, WakeMode};
-use slimfaas_model::scaling::workload::ManualJob;
 use slimfaas_model::time::cron_job::CronJobTiming;
 
-use crate::RUN_ID;
 use crate::record_rules::{Echo, RecordAction, SleepObject};
 
 /// Time before `Off` at which daily CronJobs are suspended, since a run may be due at its very start.
@@ -78,8 +76,6 @@ pub(crate) struct BatchObject {
     created_at: i64,
     annotations: BTreeMap<String, String>,
     is_infrastructure: bool,
-    /// A gateway has created the Job for a run.
-    is_run: bool,
 }
 
 impl BatchObject {
@@ -100,18 +96,6 @@ impl BatchObject {
                 .map_or(0, |time| time.0.as_second()),
             annotations: annotations::relevant(&pod.annotations.unwrap_or_default()),
             is_infrastructure: annotations::is_infrastructure(&pod.labels.unwrap_or_default()),
-            is_run: object.labels().contains_key(RUN_ID),
-        })
-    }
-
-    /// Describes a Job, unless a controller or a gateway has created it.
-    pub(crate) fn as_manual_job(&self) -> Option<ManualJob> {
-        if self.controller.is_some() || self.is_run {
-            return None;
-        }
-        Some(ManualJob {
-            created_at: self.created_at,
-            name: Arc::clone(&self.id.name),
         })
     }
 
@@ -528,31 +512,6 @@ mod tests {
             let job = BatchObject::of_unfinished_job(&decoded(&object));
             let group = job.and_then(|job| job.group(&namespace));
             assert_eq!(group.is_some(), expected, "{spec} {condition}");
-        }
-    }
-
-    #[test]
-    fn the_job_of_a_controller_or_of_a_run_is_not_manual() {
-        let cron_job = json!({
-            "apiVersion": "batch/v1", "kind": "CronJob", "name": "sync", "uid": "o",
-            "controller": true,
-        });
-
-        for (owners, labels, expected) in [
-            (json!([]), json!({}), true),
-            (json!([cron_job]), json!({}), false),
-            (json!([]), json!({RUN_ID: "1"}), false),
-        ] {
-            let object = json!({
-                "metadata": {
-                    "uid": "u", "namespace": "shop", "name": "migrate",
-                    "ownerReferences": owners, "labels": labels,
-                },
-                "spec": {},
-            });
-
-            let job = BatchObject::of_unfinished_job(&decoded(&object)).unwrap();
-            assert_eq!(job.as_manual_job().is_some(), expected, "{object}");
         }
     }
 

@@ -496,7 +496,6 @@ impl SleepReconciler {
                 continue;
             }
             jobs.running = Some(Arc::clone(&job.id.name));
-            jobs.manual = jobs.manual.take().max(job.as_manual_job());
 
             let owner = job
                 .controller

@@ -55,8 +55,6 @@ pub struct WorkloadState {
     pub running_job: Option<Arc<str>>,
     /// Name of such a Job whose CronJob is due at most once a day. It wakes the group.
     pub daily_job: Option<Arc<str>>,
-    /// The latest such Job that a person or a release has created. It wakes the group during `Off`.
-    pub manual_job: Option<ManualJob>,
     /// Name of any other unfinished Job of the group, such as one whose image is missing.
     pub stuck_job: Option<Arc<str>>,
     /// Names of the group's CronJobs that have missed a run in their present suspension.
@@ -93,16 +91,6 @@ impl WorkloadState {
             .and_then(|operated| operated.pods_by_service.get(service))
             .is_some_and(|pods| pods.contains(pod))
     }
-}
-
-/// A Job that neither a controller nor a gateway has created, such as the migration of a release.
-/// A later one is greater.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ManualJob {
-    /// Time of its creation, in Unix seconds.
-    pub created_at: i64,
-    /// Name of the Job.
-    pub name: Arc<str>,
 }
 
 /// The steps from a request for replicas until other workloads can use them, in order.

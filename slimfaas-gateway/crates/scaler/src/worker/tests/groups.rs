@@ -6,7 +6,7 @@ use slimfaas_model::plan::{PodDrain, ScaleToZero, SleepMethod};
 use slimfaas_model::scaling::group::{EXTENDED_GRACE_PERIOD, GroupPhase, RunMode};
 use slimfaas_model::scaling::schedule::{Period, ScheduleEntry, ScheduleOverrides, WakeMode};
 use slimfaas_model::scaling::workload::WakeStep;
-use slimfaas_model::scaling::workload::{ManualJob, RecordedSleep, Rollout};
+use slimfaas_model::scaling::workload::{RecordedSleep, Rollout};
 use slimfaas_model::spec::Pause;
 use slimfaas_registry::usage::QueueCounts;
 
@@ -669,41 +669,6 @@ async fn no_job_wakes_a_group_during_off_or_without_a_call() {
         }
         running.check_group(GroupPhase::Asleep, &[]);
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn the_job_of_a_release_wakes_its_group_during_off_until_it_ends() {
-    const MEMBERS: &[&str] = &["api", "db", "web"];
-
-    let running = woken(&[("db", member_in_mode(WakeMode::Off))]).await;
-    running.check_group(GroupPhase::Asleep, &[]);
-
-    let job = ManualJob {
-        created_at: WALL_START.parse::<DateTime<Utc>>().unwrap().timestamp() + 101,
-        name: "migrate".into(),
-    };
-    let migrating = WorkloadState {
-        running_job: Some("migrate".into()),
-        manual_job: Some(job),
-        ..WorkloadState::default()
-    };
-    for name in MEMBERS {
-        running.set_state(name, migrating.clone());
-    }
-    pass_seconds(1).await;
-    running.check_group(GroupPhase::Starting, MEMBERS);
-    let db = running.orchestrator.function("db");
-    assert!(!db.live.decision().is_off(), "the Job's calls may wait");
-
-    running.become_ready(MEMBERS).await;
-    pass_seconds(1000).await;
-    running.check_group(GroupPhase::Awake, MEMBERS);
-
-    for name in MEMBERS {
-        running.set_state(name, WorkloadState::default());
-    }
-    pass_seconds(6).await;
-    running.check_group(GroupPhase::Asleep, &[]);
 }
 
 #[tokio::test(start_paused = true)]

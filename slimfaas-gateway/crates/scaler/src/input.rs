@@ -366,7 +366,8 @@ impl TrackedFunction {
 
     /// Returns the function's own ability, and notes since when its switch is blocked.
     fn track_ability(&mut self, now: DateTime<Utc>) -> SleepAbility {
-        if self.function.is_kept_stopped() {
+        if self.function.is_kept_stopped() || wakes_without_agents(&self.function) {
+            self.switch_blocked_since = None;
             return SleepAbility::OnDemand;
         }
         if reason_to_stay_up(&self.function) != Some(StayUp::SwitchBlocked) {
@@ -707,6 +708,17 @@ fn reason_to_stay_up(function: &Function) -> Option<StayUp> {
         _ if function.services.stop_blocker.is_some() => Some(StayUp::SwitchBlocked),
         _ => None,
     }
+}
+
+/// Returns whether a function lacks only agents, and is at zero. A request then wakes it, since only
+/// a stop needs them, unless that stop was forced.
+fn wakes_without_agents(function: &Function) -> bool {
+    let sleep = function.plan.sleep;
+    let lacks_only_agents =
+        sleep.scale_to_zero == ScaleToZero::AwaitsAgents && !sleep.keeps_group_up;
+    lacks_only_agents
+        && function.replicas_requested == 0
+        && recorded_forced_stop(function).is_none()
 }
 
 /// Returns how far a member is from serving the others.

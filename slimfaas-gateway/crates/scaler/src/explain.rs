@@ -294,7 +294,13 @@ impl ExplainInput<'_> {
         };
 
         let since = span(failure.lasts);
-        format!("{symptom} for {since}: {}", failure.describe())
+        let text = format!("{symptom} for {since}: {}", failure.describe());
+
+        // The message of a local process names its log already.
+        if failure.cause.severity == FailureSeverity::CrashLoop && !text.contains("slimfaas logs") {
+            return format!("{text} See `slimfaas logs {}`.", self.name);
+        }
+        text
     }
 
     /// Describes a less urgent action that an operator has to take.

@@ -829,7 +829,8 @@ mod tests {
 
         assert_eq!(
             history.explain_group(&members).unwrap().reason,
-            "Not in use. A member stays up for at most 59 min, because web has a failed rollout."
+            "Not in use. A member stays up for at most 59 min, because web has a failed rollout. \
+             Release a working version, or roll back."
         );
     }
 

@@ -246,7 +246,7 @@ impl<'a> ReasonList<'a> {
         // The timeout of a member is that of its group.
         let is_member = first.subject == ListSubject::Workload && decision.group.is_some();
         let sleeps_in = match lasting {
-            None if !is_member => self.time_left(),
+            None if !is_member && !self.has_broken_member() => self.time_left(),
             _ => None,
         };
 
@@ -279,10 +279,17 @@ impl<'a> ReasonList<'a> {
                     ReasonDetail::Callers | ReasonDetail::Requests => at_most(left),
                 };
                 let clause = entry.clause();
-                return Some(format!("A member stays up for {limit}, because {clause}."));
+                let repair = entry.repair().unwrap_or_default();
+                return Some(format!(
+                    "A member stays up for {limit}, because {clause}.{repair}"
+                ));
             }
         }
         None
+    }
+
+    fn has_broken_member(&self) -> bool {
+        self.0.iter().any(|entry| entry.repair().is_some())
     }
 
     /// Returns the time until the inactivity timeout ends, if it runs.
@@ -391,7 +398,21 @@ impl ListedReason<'_> {
 
     /// Returns whether the reason prevents the sleep that the inactivity timeout would bring.
     fn outlasts_timeout(&self) -> bool {
-        self.up.term == ReasonTerm::Indefinite && !matches!(self.up.reason, Reason::KeptUp(_))
+        let is_setting = matches!(self.up.reason, Reason::KeptUp(_));
+        (self.up.term == ReasonTerm::Indefinite && !is_setting) || self.repair().is_some()
+    }
+
+    /// Returns the next step for what is broken, as a sentence after a space.
+    fn repair(&self) -> Option<String> {
+        let namespace = &self.function.id.namespace;
+        match &self.up.reason {
+            Reason::FailedRollout => Some(" Release a working version, or roll back.".to_owned()),
+            Reason::StuckJob(job) => Some(format!(
+                " Fix or delete it; `kubectl describe pods -n {namespace} -l job-name={job}` has \
+                 the cause."
+            )),
+            _ => None,
+        }
     }
 
     /// The grace period of a start includes its deadline, which no longer applies once a replica is
@@ -473,7 +494,8 @@ impl ListedReason<'_> {
             (Reason::FoundRunning | Reason::NeverCalled, _) => "No request yet.".to_owned(),
             (Reason::KeptUp(KeepUpSetting::Minimum), _) => format!("Always up: {clause}."),
             (_, ReasonTerm::AtMost(left)) if detail > ReasonDetail::Lasting => {
-                format!("{stays} for {}, because {clause}.", at_most(left))
+                let repair = self.repair().unwrap_or_default();
+                format!("{stays} for {}, because {clause}.{repair}", at_most(left))
             }
             (_, ReasonTerm::AtMost(_) | ReasonTerm::Indefinite) => {
                 format!("{stays} because {clause}.")

@@ -203,6 +203,10 @@ fn a_failed_start_needs_attention_after_a_while() {
     let text = "A replica is not ready for 11 min: ErrImagePull: not found.";
     check(&failing(&ready, &broken, 660), Attention, text);
 
+    let crash = StartFailure::new(FailureSeverity::CrashLoop, "Error", "exit code 1");
+    let text = "Cannot start for 1 min: Error: exit code 1. See `slimfaas logs web`.";
+    check(&failing(&starting, &crash, 60), Attention, text);
+
     let slow = StartFailure::new(FailureSeverity::Slow, "Unhealthy", "probe failed");
     let text = "Starting for 14 min because a request waits for it. Not ready yet: \
                 Unhealthy: probe failed.";

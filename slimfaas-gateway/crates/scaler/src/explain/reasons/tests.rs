@@ -243,6 +243,28 @@ async fn a_replica_that_is_not_ready_stays_until_the_deadline_of_its_start() {
     assert!(text.ends_with("Sleeps in 15 min unless called."), "{text}");
 }
 
+#[tokio::test(start_paused = true)]
+async fn what_is_broken_has_a_next_step_and_no_earlier_time_of_sleep() {
+    let hour = ReasonTerm::AtMost(secs(3600));
+    for (broken, step) in [
+        (Reason::FailedRollout, "or roll back."),
+        (Reason::StuckJob("migrate".into()), "job-name=migrate"),
+    ] {
+        let rollout = up(
+            Reason::Rollout,
+            ReasonScope::Group,
+            ReasonTerm::Left(secs(20)),
+        );
+        let web = plain("web", &[rollout, up(broken, ReasonScope::Workload, hour)]);
+
+        let own_text = text(&web, Requests);
+        assert!(own_text.contains(step), "{own_text}");
+        for text in [own_text, text_of_group(&[web])] {
+            assert!(!text.contains("Sleeps in"), "{text}");
+        }
+    }
+}
+
 fn reading_time() -> ReadingTime {
     ReadingTime {
         tick: Tick::of(clock::now()),

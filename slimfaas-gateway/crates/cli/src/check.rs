@@ -120,8 +120,8 @@ pub(super) async fn run(arguments: CheckArguments) -> Result<()> {
     if checks_cluster {
         ensure!(
             report.installations > 0,
-            "found no gateway for these objects; let their namespace opt in (--as-group previews \
-             that), install a gateway, or ask for permission to list StatefulSets"
+            "found no gateway for these objects; let their namespace opt in by the annotation \
+             SlimFaas/Group=NAME (--as-group previews that), install a gateway, or ask for permission to list StatefulSets"
         );
     }
     ensure!(failure_count == 0, "the check has failed");

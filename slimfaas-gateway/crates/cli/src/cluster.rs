@@ -52,7 +52,8 @@ pub(crate) enum RemoteError {
     NoGateway(String),
     /// No installation serves the selected namespace.
     #[error(
-        "the gateways in {0} do not serve this namespace, or you may not read it; see `slimfaas check`"
+        "the gateways in {0} do not serve this namespace, or you may not read it; to opt it in, \
+         annotate the Namespace with SlimFaas/Group=NAME, which `slimfaas check --as-group` previews"
     )]
     NotServed(String),
     /// The options fit more than one installation.

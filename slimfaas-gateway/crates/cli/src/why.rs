@@ -68,7 +68,17 @@ fn stands_out(member: &MemberOverview, group: &GroupOverview) -> bool {
     member.state == FunctionState::Attention
         || member.paused.is_some()
         || is_left_up
-        || group.awaited.contains(&member.name)
+        || explains_wait(member, group)
+}
+
+/// Returns whether a member's reason adds to the group's, which names all that are awaited. One
+/// member stands for a start, and a stop needs explaining only if it has a long drain.
+fn explains_wait(member: &MemberOverview, group: &GroupOverview) -> bool {
+    if group.phase == GroupPhase::Starting {
+        return group.awaited.first() == Some(&member.name);
+    }
+    let is_draining = member.number_requested == 0 && member.state == FunctionState::Awake;
+    is_draining && group.awaited.contains(&member.name)
 }
 
 /// Returns those figures of a group that are not zero, in sentences.
@@ -508,6 +518,23 @@ mod tests {
             text.ends_with("--verbose shows more, with 1 hint.\n"),
             "{text}"
         );
+    }
+
+    #[test]
+    fn a_healthy_group_takes_a_few_lines_while_it_starts_or_stops() {
+        for phase in [GroupPhase::Starting, GroupPhase::Stopping] {
+            let mut group = group(
+                "Awake",
+                "Waits for web, api, worker, cache and 1 more.",
+                "Awake",
+            );
+            group.phase = phase;
+            group.awaited = Vec::from_iter(group.members.iter().map(|member| member.name.clone()));
+
+            let text = render_group(&group, WhyLength::Short);
+
+            assert!(text.lines().count() <= 6, "{text}");
+        }
     }
 
     #[test]

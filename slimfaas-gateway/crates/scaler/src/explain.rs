@@ -54,6 +54,9 @@ const FEW_SECS: u64 = 10;
 /// Annotations of a function start with this; other problems are hints that need no action.
 const ANNOTATION: &str = "SlimFaas/";
 
+/// The reason of each failure of a local process, whatever its cause.
+const LOCAL_FAILURE: &str = "CrashLoopBackOff";
+
 /// Maximum number of annotations whose problems one explanation quotes.
 const PROBLEMS_MAX: usize = 2;
 
@@ -297,7 +300,8 @@ impl ExplainInput<'_> {
         let text = format!("{symptom} for {since}: {}", failure.describe());
 
         // The message of a local process names its log already.
-        if failure.cause.severity == FailureSeverity::CrashLoop && !text.contains("slimfaas logs") {
+        let cause = failure.cause;
+        if cause.severity == FailureSeverity::CrashLoop && cause.reason != LOCAL_FAILURE {
             return format!("{text} See `slimfaas logs {}`.", self.name);
         }
         text
@@ -627,8 +631,7 @@ impl Failure<'_> {
     /// Describes the failure with the orchestrator's message; the text ends with a full stop.
     pub fn describe(&self) -> String {
         match &*self.cause.reason {
-            // Local processes have this reason whatever the cause.
-            "CrashLoopBackOff" => sentence(&self.cause.message),
+            LOCAL_FAILURE => sentence(&self.cause.message),
             _ => sentence(&self.cause.to_string()),
         }
     }

@@ -314,8 +314,9 @@ spec:
             .map(name)
             .collect();
 
-        let mut advice = "prevents sleep; apply the following policy too. It adds only the \
-                          gateways, which enforce your policies on the Services that they wake."
+        let mut advice = "prevents sleep where it is enforced; apply the following policy too. It \
+                          adds only the gateways, which enforce your policies on the Services that \
+                          they wake."
             .to_owned();
         if !functions.is_empty() {
             advice += &format!(

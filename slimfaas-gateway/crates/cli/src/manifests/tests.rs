@@ -978,6 +978,24 @@ fn finds_misplaced_annotations_of_groups() {
 }
 
 #[test]
+fn a_service_whose_selector_has_a_typo_is_not_called_missing() {
+    let group = annotated(namespace(), "Group", "shop");
+    let selector = json!({"spec": {"selector": {"app": "wbe"}}});
+    let service = patched(service("web", "http"), selector);
+    let objects = vec![group, deployment("web", "serve"), service];
+
+    let examination = Examination::new(
+        objects,
+        Origin::Manifests,
+        "shop",
+        NamespaceGroups::Declared,
+    );
+
+    let findings = format!("{:?}", examination.finish(&[]).findings);
+    assert!(findings.contains("correct the selector"), "{findings}");
+}
+
+#[test]
 fn a_group_on_a_cluster_needs_a_gateway_and_agents() {
     let group = annotated(namespace(), "Group", "shop");
     let objects = vec![group, deployment("web", "serve"), service("web", "http")];

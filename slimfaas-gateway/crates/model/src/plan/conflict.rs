@@ -40,8 +40,8 @@ pub enum Conflict {
     NoService,
     /// A member without a Service starts only with its group, which nothing would wake.
     #[error(
-        "nothing could wake the group, since no member has a Service; add one, or \
-         a SlimFaas/Schedule that wakes it"
+        "nothing could wake the group, since no Service selects a member's pods; correct the \
+         selector, or add a Service or a SlimFaas/Schedule that wakes it"
     )]
     GroupUnreachable,
     /// A member without a Service starts only with its group, which Services may not wake.

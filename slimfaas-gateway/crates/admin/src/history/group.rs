@@ -730,7 +730,7 @@ mod tests {
 
         assert_eq!(
             group.reason,
-            "Not in use. Stays up because the Job backup is running. Paused: db."
+            "Not in use. Stays up because the Job backup is unfinished. Paused: db."
         );
     }
 

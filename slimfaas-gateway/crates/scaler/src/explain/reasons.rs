@@ -76,7 +76,7 @@ fn clause(reason: &Reason, spec: &FunctionSpec, it: &str) -> String {
             "{it} stops after {} (callers stop first, members with a claim last)",
             member.name
         ),
-        Reason::RunningJob(job) | Reason::DailyJob(job) => format!("the Job {job} is running"),
+        Reason::RunningJob(job) | Reason::DailyJob(job) => format!("the Job {job} is unfinished"),
         Reason::StuckJob(job) => format!("the Job {job} is unfinished, and has no running pod"),
         Reason::CalledForJobOrHold(_) => format!("a running Job or a held group has called {it}"),
     }

@@ -189,7 +189,7 @@ async fn names_the_cause_and_its_remedy_but_no_other_namespace_to_a_tenant() {
         ),
         (
             Reason::DailyJob("backup-29984160".into()),
-            "the Job backup-* is running",
+            "the Job backup-* is unfinished",
             None,
         ),
     ] {

@@ -170,7 +170,7 @@ async fn a_group_names_one_request_and_promises_no_sleep_that_a_job_prevents() {
 
     for (of_database, outlook) in [
         (harmful, "Sleeps in 4 min unless called."),
-        (running, "Stays up because the Job backup is running."),
+        (running, "Stays up because the Job backup is unfinished."),
     ] {
         let members = [plain("db", &[of_database]), plain("web", &[])];
         call(&members[0], "").await;

@@ -90,8 +90,7 @@ impl CheckArguments {
 /// Checks the given manifests, or else the cluster, and prints the findings. Fails on errors, and
 /// with `--strict` also on warnings.
 pub(super) async fn run(arguments: CheckArguments) -> Result<()> {
-    let checks_cluster = arguments.file.is_empty();
-    let report = if checks_cluster {
+    let report = if arguments.file.is_empty() {
         ensure!(
             !arguments.as_group || arguments.cluster.namespace.is_some(),
             "--as-group needs --file or --namespace"
@@ -117,11 +116,12 @@ pub(super) async fn run(arguments: CheckArguments) -> Result<()> {
         .output
         .print(&value, || describe_report(&report, failure_count))?;
 
-    if checks_cluster {
+    if report.origin == Origin::Cluster {
         ensure!(
             report.installations > 0,
             "found no gateway for these objects; let their namespace opt in by the annotation \
-             SlimFaas/Group=NAME (--as-group previews that), install a gateway, or ask for permission to list StatefulSets"
+             SlimFaas/Group=NAME (--as-group previews that), install a gateway, or ask \
+             for permission to list workloads"
         );
     }
     ensure!(failure_count == 0, "the check has failed");
@@ -136,8 +136,15 @@ async fn check_cluster(arguments: &CheckArguments) -> Result<CheckReport> {
 
     // The empty namespace selects the gateways of all namespaces.
     let namespace = options.namespace.as_deref().unwrap_or_default();
+    let origin = listing.origin();
+    if origin == Origin::Tenant {
+        note(
+            "You may not list the gateways, so this check assumes that one serves your namespace. \
+             `slimfaas status` shows whether one does.",
+        );
+    }
     let objects = std::mem::take(&mut listing.objects);
-    let mut examination = Examination::new(objects, Origin::Cluster, namespace, arguments.groups());
+    let mut examination = Examination::new(objects, origin, namespace, arguments.groups());
     if examination.needs_pods() {
         cluster.add_pods(&mut listing).await?;
         examination.add_pods(std::mem::take(&mut listing.objects));

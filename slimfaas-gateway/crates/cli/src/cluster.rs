@@ -27,7 +27,7 @@ use slimfaas_platform::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
 use crate::manifests;
-use crate::manifests::{DataReference, Permission};
+use crate::manifests::{DataReference, Origin, Permission};
 
 /// The objects of a resource, or `None` if the user may not read them.
 type ListedObjects = Option<Vec<DynamicObject>>;
@@ -96,6 +96,16 @@ pub(crate) struct ClusterObjects {
 }
 
 impl ClusterObjects {
+    /// Returns whether the objects include all installations.
+    pub(crate) fn origin(&self) -> Origin {
+        // A user who may not even list Deployments has nothing to check.
+        if self.forbidden.contains("StatefulSet") && !self.forbidden.contains("Deployment") {
+            Origin::Tenant
+        } else {
+            Origin::Cluster
+        }
+    }
+
     /// Adds the new objects of a list, which is `None` if it was forbidden.
     fn add(&mut self, resource: &ApiResource, list: ListedObjects) {
         let Some(list) = list else {

@@ -49,6 +49,8 @@ pub(crate) struct Examination {
 
 /// The result of an [`Examination`].
 pub(crate) struct CheckReport {
+    /// The source of the objects.
+    pub(crate) origin: Origin,
     /// The mistakes, errors first.
     pub(crate) findings: Vec<Finding>,
     /// Number of workloads that run gateways.
@@ -155,6 +157,7 @@ impl Examination {
 
         let specs = functions.iter().map(|function| &function.spec);
         CheckReport {
+            origin: inventory.origin,
             findings,
             installations: inventory.gateways.len(),
             functions: specs.clone().filter(|spec| spec.has_routes).count(),

@@ -225,7 +225,8 @@ impl<'a> SimulatedGateway<'a> {
         }
 
         // Manifests of functions alone say nothing about the gateway or its host names.
-        let expects_gateway = self.inventory.is_cluster() || !self.inventory.gateways.is_empty();
+        let expects_gateway =
+            self.inventory.has_all_installations() || !self.inventory.gateways.is_empty();
         if self.config.is_some() {
             for problem in self.registry.host_problems(id) {
                 findings.push(Finding::error(object, problem));

@@ -31,6 +31,8 @@ use super::variables::{VariableSources, variable_sources};
 pub(crate) enum Origin {
     /// An API server, so an object that is missing does not exist.
     Cluster,
+    /// Like `Cluster`, for a user who may not list the gateways and agents.
+    Tenant,
     /// Files, which others may complete.
     Manifests,
 }
@@ -58,7 +60,7 @@ pub(super) struct Inventory {
     pub(super) calling_pods: BTreeMap<FunctionId, PolicyCaller>,
     /// The `SlimFaas/…` annotations of each namespace.
     namespaces: BTreeMap<String, BTreeMap<String, String>>,
-    origin: Origin,
+    pub(super) origin: Origin,
     /// Positions in `objects`, so that no rule reads all objects for each function.
     by_kind: BTreeMap<String, Vec<usize>>,
     by_namespace: BTreeMap<String, Vec<usize>>,
@@ -138,7 +140,7 @@ impl Inventory {
 
         // A check of one namespace ignores the gateways that do not serve it, and their findings.
         let checks_one_namespace = !namespace.is_empty();
-        if origin == Origin::Cluster && checks_one_namespace {
+        if origin != Origin::Manifests && checks_one_namespace {
             let mut foreign = BTreeSet::new();
             for object in &objects {
                 if let Some(gateway) = Gateway::of(object, &objects, &labels, &mut Vec::new())
@@ -282,6 +284,11 @@ impl Inventory {
     }
 
     pub(super) fn is_cluster(&self) -> bool {
+        self.origin != Origin::Manifests
+    }
+
+    /// Returns whether gateways and agents that are not among the objects do not exist.
+    pub(super) fn has_all_installations(&self) -> bool {
         self.origin == Origin::Cluster
     }
 
@@ -292,7 +299,7 @@ impl Inventory {
         message: impl std::fmt::Display,
     ) -> Finding {
         let severity = match self.origin {
-            Origin::Cluster => Severity::Error,
+            Origin::Cluster | Origin::Tenant => Severity::Error,
             Origin::Manifests => Severity::Warning,
         };
         Finding::new(severity, object, message)
@@ -331,7 +338,7 @@ impl Inventory {
     pub(super) fn agent_support(&self) -> AgentSupport {
         match self.agents() {
             Some(agents) if !has_freezer(agents) => AgentSupport::WithoutFreezer,
-            None if self.is_cluster() => AgentSupport::NotInstalled,
+            None if self.has_all_installations() => AgentSupport::NotInstalled,
             Some(_) | None => AgentSupport::Available,
         }
     }

@@ -1010,6 +1010,20 @@ fn a_group_on_a_cluster_needs_a_gateway_and_agents() {
 }
 
 #[test]
+fn a_tenant_is_not_told_that_the_hidden_gateways_and_agents_are_missing() {
+    let group = annotated(namespace(), "Group", "shop");
+    let objects = vec![group, deployment("web", "serve"), service("web", "http")];
+
+    let report =
+        Examination::new(objects, Origin::Tenant, "shop", NamespaceGroups::Declared).finish(&[]);
+
+    let findings = format!("{:?}", report.findings);
+    assert_eq!(report.members, 1);
+    assert!(!findings.contains("no gateway serves"), "{findings}");
+    assert!(!findings.contains("only node agents"), "{findings}");
+}
+
+#[test]
 fn a_service_account_must_declare_what_its_gateways_serve() {
     const LABEL: &str = "slimfaas.io/namespace-label";
 

@@ -11,9 +11,12 @@ use slimfaas_tests::api_server::{self, ApiServer};
 use slimfaas_tests::backend::{Backend, Latch, Reply, Request};
 use slimfaas_tests::gateway::{Fixed, Gateway, reserve_ports};
 use slimfaas_tests::process::Scratch;
-use slimfaas_tests::queue::{LIMIT, Producer, annotations, dead_letters_at_end, status, storing};
+use slimfaas_tests::queue::{
+    LIMIT, Producer, TOKEN, annotations, dead_letters_at_end, status, storing,
+};
 use slimfaas_tests::wait::wait_until;
 
+use super::client;
 use super::nodes::wait_voters;
 
 const EJECTIONS: &str = "slimfaas_replica_ejections_total";
@@ -154,6 +157,11 @@ fn a_failing_replica_is_ejected_and_one_retry_hides_it() -> Result<()> {
     }
 
     assert!(app.pods[0].requests().len() < 15);
+    let head = format!(
+        "GET /status-function/app/history HTTP/1.1\r\nHost: h\r\nAuthorization: Bearer {TOKEN}\r\n\r\n"
+    );
+    let history = client::request(gateway.address, &head)?.text();
+    assert!(history.contains("failing on 1 of 3 replicas"), "{history}");
     gateway.wait_for_metric(EJECTIONS, &[r#"function="app""#], 1)?;
     gateway.wait_for_log("ejected a replica")
 }

@@ -39,7 +39,8 @@ impl EndpointHealth {
         self.failures.load(Ordering::Relaxed)
     }
 
-    fn is_ejected(&self) -> bool {
+    /// Returns whether the endpoint gets only probes.
+    pub fn is_ejected(&self) -> bool {
         self.failures() >= EJECTING_FAILURES
     }
 

@@ -39,6 +39,10 @@ impl History {
             explanation.text += &format!(" {warning}");
         }
 
+        if let Some(warning) = self.ejection_warning(function) {
+            explanation.text += &format!(" {warning}");
+        }
+
         if let Some(mesh) = function.plan.mesh
             && function.spec.has_routes
         {
@@ -62,6 +66,23 @@ impl History {
             explanation.text = format!("{warning} {}", explanation.text);
         }
         explanation
+    }
+
+    /// Describes the replicas that this gateway has ejected, if there are any.
+    fn ejection_warning(&self, function: &Function) -> Option<String> {
+        let endpoints = function.endpoints.iter();
+        let ejected = endpoints
+            .filter(|endpoint| endpoint.health.is_ejected())
+            .count();
+        if ejected == 0 {
+            return None;
+        }
+
+        let total = function.endpoints.len();
+        let name = self.command_name(&function.id.namespace, &function.id.name);
+        Some(format!(
+            "Calls keep failing on {ejected} of {total} replicas; see `slimfaas logs {name}`."
+        ))
     }
 
     /// Returns the name of a function or a group as an argument of `slimfaas`.

@@ -231,6 +231,28 @@ fn reports_a_close_before_the_response() -> Result<()> {
 }
 
 #[test]
+fn limits_log_lines_about_a_failing_function() -> Result<()> {
+    const CALLS: usize = 100;
+
+    let backend = Backend::start(|_| Reply::Close(Vec::new()))?;
+    let mut gateway = Fixed::at(backend.address).start()?;
+
+    // Each core has its own limit, and one connection stays on one core.
+    let mut connection = Connection::open(gateway.address)?;
+    for _ in 0..CALLS {
+        connection.send("GET /function/f/x HTTP/1.1\r\nHost: h\r\n\r\n")?;
+        assert_eq!(connection.answer()?.status, 503);
+    }
+    drop(connection);
+    gateway.terminate()?;
+
+    let log = gateway.log();
+    let lines = log.matches(r#"reason="response-failed""#).count();
+    assert!((1..CALLS).contains(&lines), "{log}");
+    Ok(())
+}
+
+#[test]
 fn a_truncated_response_stays_truncated() -> Result<()> {
     for (bytes, received) in [
         ("HTTP/1.1 200 OK\r\ncontent-length: 100\r\n\r\npart", "part"),

@@ -31,13 +31,14 @@ async fn finish_upload(body: FunctionBody, slot: Slot, outcome: RequestOutcome) 
                 "upload ended after an early response"
             );
         }
-        Err(_elapsed) => {
+        Err(_elapsed) if outcome.is_line_due("upload-timeout") => {
             tracing::warn!(
                 function = %function.id,
                 ?timeout,
                 "upload timed out after an early response; the body is truncated"
             );
         }
+        Err(_elapsed) => {}
     }
 
     // The client already has its response, so the call is complete even if the upload failed.
@@ -58,10 +59,12 @@ pub(crate) fn spawn_upload(body: FunctionBody, slot: Slot, outcome: RequestOutco
         if connection.admit(Some(&*stream)).is_ok() {
             finish_upload(body, slot, outcome).await;
         } else {
-            tracing::warn!(
-                peer = %connection.peer,
-                "connection limit reached; truncated the body of an answered call"
-            );
+            if outcome.is_line_due("upload-refused") {
+                tracing::warn!(
+                    peer = %connection.peer,
+                    "connection limit reached; truncated the body of an answered call"
+                );
+            }
             outcome.complete();
         }
     });

@@ -16,7 +16,7 @@ use slimfaas_telemetry::tracer::RequestSummary;
 use crate::context::call_in_flight::CallInFlight;
 use crate::context::connection::{Connection, RequestShare};
 use crate::context::trace::{self, Trace};
-use crate::context::warnings::SubjectWarnings;
+use crate::context::warnings::{FailureLines, SubjectWarnings};
 use crate::rejection::{Rejection, Side};
 use crate::upstream::response::ResponseFault;
 
@@ -28,6 +28,7 @@ const ACCESS_LOG: &str = "access";
 
 thread_local! {
     static REJECTION_WARNINGS: SubjectWarnings = const { SubjectWarnings::new() };
+    static FAILURE_LINES: FailureLines = const { FailureLines::new() };
 }
 
 /// A guard that logs and counts one request. If it is dropped unrecorded, the client has closed the
@@ -267,16 +268,17 @@ impl RequestOutcome {
                 reason = rejection.name(), side = ?rejection.side(),
                 "rejected a request"
             ),
-            RequestEnd::Aborted(error) => tracing::warn!(
+            RequestEnd::Aborted(error) if self.is_line_due("response-cut") => tracing::warn!(
                 target: ACCESS_LOG,
                 %method, status, %peer, ?took, trace_id, span_id, function, %error,
                 "upstream closed the connection before the response was complete"
             ),
-            RequestEnd::ClientGone => tracing::info!(
+            RequestEnd::ClientGone if self.is_line_due(self.disconnect_reason()) => tracing::info!(
                 target: ACCESS_LOG,
                 %method, status, %peer, ?took, trace_id, span_id, function,
                 "{}", self.disconnect_reason()
             ),
+            RequestEnd::Aborted(_) | RequestEnd::ClientGone => {}
             // A client error such as a 404 is a regular response, so it is logged as served, with
             // its status. The field `target` is the HTTP request target without its query.
             RequestEnd::Complete | RequestEnd::Rejected(_) => tracing::debug!(
@@ -292,12 +294,23 @@ impl RequestOutcome {
     fn is_warning_due(&self, rejection: &Rejection) -> bool {
         match rejection.side() {
             Side::Client => false,
-            Side::Function => true,
+            Side::Function => self.is_line_due(rejection.name()),
             Side::Gateway => {
                 let function = self.function.as_ref().map(|function| &function.id);
                 REJECTION_WARNINGS.with(|warnings| warnings.is_due((rejection.name(), function)))
             }
         }
+    }
+
+    /// Returns whether a failure of this `kind` is logged. Any client can disconnect at a high rate,
+    /// or make a function fail. A full access log has a line for each request anyway.
+    pub(super) fn is_line_due(&self, kind: &str) -> bool {
+        if tracing::enabled!(target: ACCESS_LOG, tracing::Level::DEBUG) {
+            return true;
+        }
+
+        let function = self.function.as_ref().map(|function| &function.id);
+        FAILURE_LINES.with(|lines| lines.is_due((kind, function)))
     }
 
     fn disconnect_reason(&self) -> &'static str {

@@ -529,3 +529,25 @@ fn requests_never_wait_for_the_collector() -> Result<()> {
     collector.restart()?;
     all_written(&collector, before + during)
 }
+
+#[test]
+fn counts_spans_that_a_collector_rejects_from_an_accepted_batch() -> Result<()> {
+    // `partial_success { rejected_spans: 1 }`
+    let collector = Backend::start(|_| ok("\x0a\x02\x08\x01"))?;
+    let backend = Backend::start(|_| ok("done"))?;
+    let gateway = Fixed::at(backend.address)
+        .set(
+            "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT",
+            format!("http://{}/v1/traces", collector.address),
+        )
+        .set("OTEL_TRACES_SAMPLER", "always_on")
+        .start()?;
+
+    assert_eq!(gateway.get("/function/f/x")?.status, 200);
+
+    eventually("a rejected span", LIMIT, || {
+        let labels = ["signal=\"traces\"", "reason=\"rejected\""];
+        let rejected = gateway.metric("slimfaas_telemetry_dropped_total", &labels)?;
+        Ok((rejected > 0).then_some(()))
+    })
+}

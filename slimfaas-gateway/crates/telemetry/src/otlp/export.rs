@@ -42,6 +42,8 @@ pub(crate) struct Export {
     is_unreachable: AtomicBool,
     /// The latest failure to connect or to get a response, which the exporter's retries would hide.
     failure: Mutex<Option<String>>,
+    /// The part of the batch in flight that the collector has rejected.
+    partial_success: Mutex<Option<PartialSuccess>>,
     exported: AtomicU64,
     /// Items without memory while the collector was reachable.
     overload: AtomicU64,
@@ -51,6 +53,22 @@ pub(crate) struct Export {
     rejected: AtomicU64,
     /// A warning has reported the first items without memory.
     has_warned_of_drops: AtomicBool,
+}
+
+/// The response to an export. The three signals name its fields differently, but encode them alike
+/// (<https://opentelemetry.io/docs/specs/otlp/#partial-success-1>).
+#[derive(prost::Message)]
+struct ExportResponse {
+    #[prost(message, optional, tag = "1")]
+    partial_success: Option<PartialSuccess>,
+}
+
+#[derive(prost::Message)]
+struct PartialSuccess {
+    #[prost(int64, tag = "1")]
+    rejected_items: i64,
+    #[prost(string, tag = "2")]
+    error_message: String,
 }
 
 /// An exporter of `opentelemetry-otlp` whose batches are accounted in an [`Export`].
@@ -101,6 +119,13 @@ impl Export {
     /// Keeps the reason to log if the collector turns out to be unreachable.
     pub(super) fn set_failure(&self, reason: String) {
         *self.failure.lock() = Some(reason);
+    }
+
+    /// Keeps the partial success in the body of a successful HTTP response, which the exporter does
+    /// not return.
+    pub(super) fn set_response(&self, body: &[u8]) {
+        let response = <ExportResponse as prost::Message>::decode(body).unwrap_or_default();
+        *self.partial_success.lock() = response.partial_success;
     }
 
     /// Blocks until a batch of `items` is sent, and releases its `bytes`.
@@ -176,19 +201,31 @@ impl Export {
         result
     }
 
-    /// Counts the items of a batch. Only the first rejection is logged.
+    /// Counts the items of a batch.
     fn record_result(&self, items: u64, result: &OTelSdkResult) {
-        let Err(reason) = result else {
-            self.exported.fetch_add(items, Ordering::Relaxed);
+        let partial = self.partial_success.lock().take().unwrap_or_default();
+        if let Err(error) = result {
+            self.record_rejection(items, &error.to_string());
             return;
-        };
+        }
 
+        let rejected = u64::try_from(partial.rejected_items)
+            .unwrap_or(0)
+            .min(items);
+        self.exported.fetch_add(items - rejected, Ordering::Relaxed);
+        if rejected > 0 {
+            self.record_rejection(rejected, &partial.error_message);
+        }
+    }
+
+    /// Counts rejected items. Only the first rejection is logged.
+    fn record_rejection(&self, items: u64, reason: &str) {
         let rejected_before = self.rejected.fetch_add(items, Ordering::Relaxed);
         if rejected_before == 0 {
             tracing::warn!(
                 signal = self.signal,
                 url = %self.url,
-                %reason,
+                reason,
                 "the collector rejected telemetry: check the URL and its headers"
             );
         }

@@ -113,7 +113,11 @@ impl HyperClient {
         self.export.set_failure(head.status.to_string());
 
         let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await?;
-        Ok(Response::from_parts(head, body.to_bytes()))
+        let body = body.to_bytes();
+        if head.status.is_success() {
+            self.export.set_response(&body);
+        }
+        Ok(Response::from_parts(head, body))
     }
 }
 

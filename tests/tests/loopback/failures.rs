@@ -29,6 +29,7 @@ fn check_problem(
         Some("application/problem+json")
     );
     assert_eq!(answer.header("retry-after"), retry_after);
+    assert_eq!(answer.header("proxy-status"), None);
     let problem: Value = serde_json::from_slice(&answer.body).expect("a problem is JSON");
     let title = answer
         .head
@@ -392,6 +393,25 @@ fn forwards_error_responses_unchanged() -> Result<()> {
     assert_eq!(gateway.metric("slimfaas_rejections_total", &[])?, 0);
     gateway.wait_for_metric("slimfaas_function_requests_total", &["code=\"5xx\""], 2)?;
     gateway.wait_for_metric("slimfaas_function_requests_total", &["code=\"4xx\""], 2)?;
+    Ok(())
+}
+
+#[test]
+fn marks_a_problem_that_comes_from_the_function() -> Result<()> {
+    let backend = Backend::start(|_| {
+        keep(
+            "HTTP/1.1 503 Service Unavailable\r\ncontent-type: application/problem+json\r\n\
+             content-length: 2\r\n\r\n{}",
+        )
+    })?;
+    let gateway = Fixed::at(backend.address).start()?;
+
+    let answer = gateway.get("/function/f/x")?;
+
+    assert_eq!(
+        answer.header("proxy-status"),
+        Some("slimfaas; received-status=503")
+    );
     Ok(())
 }
 

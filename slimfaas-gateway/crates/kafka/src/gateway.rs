@@ -100,8 +100,7 @@ impl GatewayResult {
         };
 
         let status = head.status.as_u16();
-        let content_type = head.headers.get(header::CONTENT_TYPE);
-        let problem = content_type.and_then(|value| problem(value.as_bytes(), &body_start));
+        let problem = problem(&head.headers, &body_start);
         let report = match kind {
             RouteKind::Event => EventReport::parse(&body_start),
             RouteKind::Queue | RouteKind::Sync => None,

@@ -1,9 +1,8 @@
 //! Classifies the gateway's response to a record. Pure.
 
+use http::{HeaderMap, header};
 use serde::Deserialize;
-use slimfaas_model::queue::delivery;
-
-const PROBLEM_CONTENT_TYPE: &[u8] = b"application/problem+json";
+use slimfaas_model::queue::delivery::{self, PROBLEM_CONTENT_TYPE};
 
 /// The kind of route on which a record is sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -148,14 +147,16 @@ impl ReportedDelivery {
     }
 }
 
-/// Extracts the problem type from the body of a gateway's rejection.
-pub(crate) fn problem(content_type: &[u8], body: &[u8]) -> Option<String> {
+/// Extracts the problem type from the body of a gateway's rejection. One that a function passes on
+/// is that function's failure, and has none.
+pub(crate) fn problem(headers: &HeaderMap, body: &[u8]) -> Option<String> {
     #[derive(Deserialize)]
     struct ProblemType {
         r#type: String,
     }
 
-    if content_type != PROBLEM_CONTENT_TYPE {
+    let content_type = headers.get(header::CONTENT_TYPE)?.to_str().ok()?;
+    if content_type != PROBLEM_CONTENT_TYPE || delivery::is_relayed_problem(headers) {
         return None;
     }
 
@@ -236,14 +237,31 @@ mod tests {
         }
     }
 
+    fn with_content_type(content_type: &str) -> HeaderMap {
+        let mut headers = HeaderMap::new();
+        headers.insert(header::CONTENT_TYPE, content_type.parse().unwrap());
+        headers
+    }
+
+    #[test]
+    fn a_rejection_that_a_function_passes_on_is_its_failure() {
+        let body = br#"{"type":"urn:slimfaas:problem:wake-timeout","status":503}"#;
+        let mut headers = with_content_type(PROBLEM_CONTENT_TYPE);
+        delivery::mark_relayed_problem(503, &mut headers);
+
+        let name = problem(&headers, body);
+
+        check(RouteKind::Sync, 503, name.as_deref(), Failed(Unavailable));
+    }
+
     #[test]
     fn a_rejection_of_the_gateway_has_a_name() {
         let body = br#"{"type":"urn:slimfaas:problem:queue-full","status":429}"#;
-        let name = |body: &[u8]| problem(PROBLEM_CONTENT_TYPE, body);
+        let name = |body: &[u8]| problem(&with_content_type(PROBLEM_CONTENT_TYPE), body);
 
         assert_eq!(name(body).as_deref(), Some("queue-full"));
         assert_eq!(name(br#"{"type":"about:blank"}"#), None);
         assert_eq!(name(b"oops"), None);
-        assert_eq!(problem(b"application/json", body), None);
+        assert_eq!(problem(&with_content_type("application/json"), body), None);
     }
 }

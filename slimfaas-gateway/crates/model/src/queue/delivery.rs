@@ -6,7 +6,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use http::{HeaderMap, Method, header};
+use http::{HeaderMap, HeaderValue, Method, header};
 
 /// Longest `Retry-After` that is honored. Longer ones are shortened to it.
 pub const RETRY_AFTER_MAX: Duration = Duration::from_secs(3600);
@@ -16,6 +16,15 @@ pub const RETRY_AFTER_IN_MEMORY_MAX: Duration = Duration::from_secs(60);
 
 /// Bytes of a failed response's body that are kept for its dead letter.
 pub const BODY_START_BYTES: usize = 512;
+
+/// The content type of the gateway's rejections (RFC 9457).
+pub const PROBLEM_CONTENT_TYPE: &str = "application/problem+json";
+
+/// The header in which proxies say how they have handled a response (RFC 9209).
+const PROXY_STATUS: &str = "proxy-status";
+
+/// The start of the gateway's entry in [`PROXY_STATUS`], which ends with the function's status.
+const RELAYED: &str = "slimfaas; received-status=";
 
 /// The last response of an attempt, after it was read to its end.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -72,6 +81,25 @@ pub fn classify(status: u16, retry_statuses: &[u16]) -> ResponseClass {
 /// redirects before any handler runs.
 pub fn is_success(status: u16) -> bool {
     matches!(status, 200..=299 | 303 | 304)
+}
+
+/// Marks a function's error that could be taken for a rejection by the gateway. A function may pass
+/// on the rejection of its own call, with all its headers.
+pub fn mark_relayed_problem(status: u16, headers: &mut HeaderMap) {
+    if is_success(status) {
+        return;
+    }
+
+    if header_text(headers, header::CONTENT_TYPE).starts_with(PROBLEM_CONTENT_TYPE) {
+        let entry = HeaderValue::try_from(format!("{RELAYED}{status}"));
+        headers.append(PROXY_STATUS, entry.expect("the entry is ASCII"));
+    }
+}
+
+/// Returns whether [`mark_relayed_problem`] has marked a response as the function's.
+pub fn is_relayed_problem(headers: &HeaderMap) -> bool {
+    let mut values = headers.get_all(PROXY_STATUS).iter();
+    values.any(|value| value.to_str().is_ok_and(|text| text.contains(RELAYED)))
 }
 
 /// Returns whether the status asks for the same request at another location.

@@ -8,6 +8,7 @@ use hyper::upgrade::OnUpgrade;
 use slimfaas_model::example::describe_call;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::monitor::SCRAPE_HEADER;
+use slimfaas_model::queue::delivery::mark_relayed_problem;
 use slimfaas_model::spec::UpstreamProtocol;
 use slimfaas_platform::clock::Tick;
 use slimfaas_registry::start::ColdStart;
@@ -309,8 +310,10 @@ impl SyncCall {
             was_frozen,
         } = forwarded;
 
+        let status = upstream.response.status();
         let headers = upstream.response.headers_mut();
         headers::prepare_response(headers);
+        mark_relayed_problem(status.as_u16(), headers);
         let endpoint = self.placement(session).endpoint(&slot);
         self.mount.relocate(headers, &endpoint.url);
         if let Some(session) = session {

@@ -305,7 +305,8 @@ impl GatewayConnection {
     /// Copies a response to standard output as it arrives.
     pub(super) async fn copy_to_stdout(&self, path: &str, subject: &str) -> Result<()> {
         let mut response = self.open(Method::GET, path, Bytes::new(), subject).await?;
-        while let Some(chunk) = response.chunk().await? {
+        let interrupted = "the output was interrupted; run the command again";
+        while let Some(chunk) = response.chunk().await.context(interrupted)? {
             print(&chunk)?;
         }
         Ok(())

@@ -206,7 +206,7 @@ impl OutputTail {
             (self, from),
             move |(output, from)| async move {
                 let (chunk, next) = output.after(from, follow).await?;
-                Some((chunk, (output, next)))
+                Some((Ok(chunk), (output, next)))
             },
         ))
     }

@@ -5,7 +5,7 @@ use std::pin::Pin;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use futures::{Stream, StreamExt};
+use futures::{Stream, StreamExt, stream};
 use slimfaas_platform::drain;
 use slimfaas_registry::pod::{Pod, PodState};
 use tokio::sync::{mpsc, oneshot};
@@ -17,8 +17,19 @@ pub const STREAMS_MAX: usize = 64;
 /// Chunks that are buffered for a slow reader.
 const CHUNKS: usize = 8;
 
-/// A log, as a stream of byte chunks.
-pub type LogStream = Pin<Box<dyn Stream<Item = Bytes> + Send>>;
+/// A log, as a stream of byte chunks. An error is its last item.
+pub type LogStream = Pin<Box<dyn Stream<Item = Result<Bytes, LogInterrupted>> + Send>>;
+
+/// The connection to the orchestrator was lost before the end of a log, or the gateway is stopping.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the log was interrupted")]
+pub struct LogInterrupted;
+
+/// A message to the reader of a log. A channel that closes before `End` was interrupted.
+enum LogMessage {
+    Chunk(Bytes),
+    End,
+}
 
 /// The options of a request for a function's log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -66,7 +77,7 @@ pub struct LogReader(mpsc::Sender<LogRequest>);
 
 struct LogRequest {
     opening: BoxFuture<'static, Result<LogStream, LogError>>,
-    reply: oneshot::Sender<Result<mpsc::Receiver<Bytes>, LogError>>,
+    reply: oneshot::Sender<Result<LogStream, LogError>>,
 }
 
 /// Reads the streams that [`LogReader`] requests.
@@ -79,8 +90,8 @@ pub fn channel() -> (LogReader, LogStreamer) {
 }
 
 impl LogReader {
-    /// Runs `opening` on the control runtime and streams its log. Dropping the receiver ends the
-    /// stream.
+    /// Runs `opening` on the control runtime and streams its log. Dropping the stream closes the
+    /// log.
     ///
     /// # Errors
     ///
@@ -88,7 +99,7 @@ impl LogReader {
     pub async fn read(
         &self,
         opening: impl Future<Output = Result<LogStream, LogError>> + Send + 'static,
-    ) -> Result<mpsc::Receiver<Bytes>, LogError> {
+    ) -> Result<LogStream, LogError> {
         let (reply, answer) = oneshot::channel();
         let request = LogRequest {
             opening: Box::pin(opening),
@@ -139,7 +150,7 @@ async fn serve(request: LogRequest) {
     match opened {
         Ok(chunks) => {
             let (sender, receiver) = mpsc::channel(CHUNKS);
-            if reply.send(Ok(receiver)).is_ok() {
+            if reply.send(Ok(received_log(receiver))).is_ok() {
                 forward(chunks, sender).await;
             }
         }
@@ -150,18 +161,59 @@ async fn serve(request: LogRequest) {
     }
 }
 
-/// Copies chunks until the log ends or its reader leaves.
-async fn forward(mut chunks: LogStream, sender: mpsc::Sender<Bytes>) {
+/// Copies chunks until the log ends or fails, or its reader leaves.
+async fn forward(mut chunks: LogStream, sender: mpsc::Sender<LogMessage>) {
     loop {
         let next = tokio::select! {
             () = sender.closed() => return,
             next = chunks.next() => next,
         };
-        let Some(chunk) = next else {
-            return;
+        let chunk = match next {
+            Some(Ok(chunk)) => chunk,
+            Some(Err(LogInterrupted)) => return,
+            None => break,
         };
-        if sender.send(chunk).await.is_err() {
+        if sender.send(LogMessage::Chunk(chunk)).await.is_err() {
             return;
         }
+    }
+
+    // The reader may have left meanwhile.
+    let _ = sender.send(LogMessage::End).await;
+}
+
+/// Returns the reader's side of [`forward`].
+fn received_log(receiver: mpsc::Receiver<LogMessage>) -> LogStream {
+    Box::pin(stream::try_unfold(receiver, |mut receiver| async move {
+        let message = receiver.recv().await;
+        match message {
+            Some(LogMessage::Chunk(chunk)) => Ok(Some((chunk, receiver))),
+            Some(LogMessage::End) => Ok(None),
+            None => Err(LogInterrupted),
+        }
+    }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_a_complete_log_ends_without_an_error() {
+        let (reader, streamer) = channel();
+        let (_trigger, end) = drain::channel();
+        let mut tasks = JoinSet::new();
+        tasks.spawn(streamer.run(end));
+        let open = |log: LogStream| reader.read(std::future::ready(Ok(log)));
+        let line = || Ok(Bytes::from_static(b"line"));
+
+        for items in [vec![line()], vec![line(), Err(LogInterrupted)]] {
+            let log = open(Box::pin(stream::iter(items.clone()))).await.unwrap();
+            assert_eq!(log.collect::<Vec<_>>().await, items);
+        }
+
+        let mut followed = open(Box::pin(stream::pending())).await.unwrap();
+        tasks.shutdown().await;
+        assert_eq!(followed.next().await, Some(Err(LogInterrupted)));
     }
 }

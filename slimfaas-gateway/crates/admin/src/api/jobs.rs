@@ -577,7 +577,7 @@ impl<'a> JobHandler<'a> {
         let is_finished = matches!(stored.phase, RunPhase::Finished { .. });
         match self.api.logs.read(open_log).await {
             Ok(chunks) => {
-                let mut body = Body::chunks(chunks);
+                let mut body = Body::try_chunks(chunks);
                 if let Some(grant) = grant {
                     body.abort_at(async move { grant.holding().revoked().await });
                 }

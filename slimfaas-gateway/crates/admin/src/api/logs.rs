@@ -34,7 +34,7 @@ pub(super) async fn handle(
     };
 
     match api.logs.read(open_log).await {
-        Ok(chunks) => Ok(ok(PLAIN_TEXT, Body::chunks(chunks))),
+        Ok(chunks) => Ok(ok(PLAIN_TEXT, Body::try_chunks(chunks))),
         Err(LogError::Unknown) if found.replicas_requested == 0 => Err(Rejection::Invalid(
             format!("{name} is asleep and has no log; start it with `slimfaas wake {name}`"),
         )),

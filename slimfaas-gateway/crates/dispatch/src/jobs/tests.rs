@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
+use futures::StreamExt as _;
 use slimfaas_config::JobLimits;
 use slimfaas_config::jobs::JobsConfiguration;
 use slimfaas_local::{LocalOptions, LocalOrchestrator, Output, StateDirectory, manifest};
@@ -389,11 +390,12 @@ async fn limits_concurrent_log_streams() {
     let mut readers = Vec::new();
     for _ in 0..logs::STREAMS_MAX {
         let mut reader = read(&run).await.unwrap();
-        assert_eq!(reader.recv().await.as_deref(), Some(&b"begun\n"[..]));
+        let chunk = reader.next().await.unwrap().unwrap();
+        assert_eq!(&chunk[..], b"begun\n");
         readers.push(reader);
     }
     let refused = LogError::Unavailable("64 logs are being read already".to_owned());
-    assert_eq!(read(&run).await.unwrap_err(), refused);
+    assert_eq!(read(&run).await.err(), Some(refused));
     readers.pop();
     let room = async {
         while read(&run).await.is_err() {

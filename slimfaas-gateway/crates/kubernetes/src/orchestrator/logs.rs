@@ -11,7 +11,7 @@ use slimfaas_kube_objects::collection::ApiExt as _;
 use slimfaas_model::function::FunctionId;
 use slimfaas_orchestrator::jobs::{JobError, RunName};
 use slimfaas_orchestrator::logs;
-use slimfaas_orchestrator::logs::{LogError, LogStream, ReplicaLog};
+use slimfaas_orchestrator::logs::{LogError, LogInterrupted, LogStream, ReplicaLog};
 
 use crate::consent::NamespaceConsent;
 use crate::jobs::object;
@@ -107,14 +107,18 @@ impl KubeOrchestrator {
 }
 
 fn in_chunks(log: impl AsyncRead + Send + 'static) -> LogStream {
-    Box::pin(stream::unfold(Box::pin(log), |mut log| async move {
+    Box::pin(stream::try_unfold(Box::pin(log), |mut log| async move {
         let mut chunk = vec![0; LOG_CHUNK];
         match log.read(&mut chunk).await {
-            Ok(read @ 1..) => {
+            Ok(0) => Ok(None),
+            Ok(read) => {
                 chunk.truncate(read);
-                Some((Bytes::from(chunk), log))
+                Ok(Some((Bytes::from(chunk), log)))
             }
-            Ok(0) | Err(_) => None,
+            Err(error) => {
+                tracing::debug!(%error, "failed to read a log to its end");
+                Err(LogInterrupted)
+            }
         }
     }))
 }

@@ -6,7 +6,7 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use futures::future::{FutureExt as _, LocalBoxFuture, MaybeDone, maybe_done, select};
-use futures::stream::{self, LocalBoxStream, StreamExt as _};
+use futures::stream::{self, BoxStream, LocalBoxStream, StreamExt as _};
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use tokio::sync::mpsc;
@@ -37,7 +37,7 @@ enum BodyKind {
 
 /// A streamed body of the gateway itself.
 struct Chunks {
-    source: LocalBoxStream<'static, Bytes>,
+    source: LocalBoxStream<'static, Result<Bytes, ResponseFault>>,
     /// Aborts the body once it is ready.
     abort: Option<MaybeDone<LocalBoxFuture<'static, ()>>>,
     /// The request's outcome, recorded when the body is dropped.
@@ -53,7 +53,7 @@ impl Chunks {
         if is_aborted {
             Poll::Ready(Some(Err(ResponseFault::Revoked)))
         } else {
-            self.source.poll_next_unpin(cx).map(|chunk| chunk.map(Ok))
+            self.source.poll_next_unpin(cx)
         }
     }
 }
@@ -72,6 +72,13 @@ impl Body {
     /// Creates a body that streams the received chunks until the sender is dropped.
     pub fn chunks(mut receiver: mpsc::Receiver<Bytes>) -> Self {
         Self::streamed(stream::poll_fn(move |cx| receiver.poll_recv(cx)).boxed_local())
+    }
+
+    /// Creates a body that streams `chunks`. An error aborts it, so that the client cannot take it
+    /// for complete.
+    pub fn try_chunks<E: 'static>(chunks: BoxStream<'static, Result<Bytes, E>>) -> Self {
+        let source = chunks.map(|chunk| chunk.map_err(|_error| ResponseFault::Interrupted));
+        Self::try_streamed(source.boxed_local())
     }
 
     /// Creates a body of the first `bytes` of a file, which holds no thread while the client is
@@ -105,6 +112,10 @@ impl Body {
     }
 
     fn streamed(source: LocalBoxStream<'static, Bytes>) -> Self {
+        Self::try_streamed(source.map(Ok).boxed_local())
+    }
+
+    fn try_streamed(source: LocalBoxStream<'static, Result<Bytes, ResponseFault>>) -> Self {
         Self::of(BodyKind::Chunks(Box::new(Chunks {
             source,
             abort: None,
@@ -112,8 +123,8 @@ impl Body {
         })))
     }
 
-    /// Aborts a body of [`Self::chunks`] when `revoked`, or that of an earlier call, is ready, so that
-    /// the client cannot take it for complete. Other bodies are not affected.
+    /// Aborts a streamed body of the gateway when `revoked`, or that of an earlier call, is ready,
+    /// so that the client cannot take it for complete. Other bodies are not affected.
     pub fn abort_at(&mut self, revoked: impl Future<Output = ()> + 'static) {
         if let BodyKind::Chunks(chunks) = &mut self.kind {
             let abort = match chunks.abort.take() {

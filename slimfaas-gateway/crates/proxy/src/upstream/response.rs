@@ -88,6 +88,9 @@ pub enum ResponseFault {
     /// The gateway has revoked the token of its own stream, or its share of a budget.
     #[error("the gateway revoked the stream")]
     Revoked,
+    /// The source of one of the gateway's own streams has failed.
+    #[error("the stream was interrupted")]
+    Interrupted,
     /// The connection or the HTTP/2 stream failed, or the body is invalid HTTP.
     #[error(transparent)]
     Http(#[from] hyper::Error),

@@ -55,6 +55,9 @@ pub struct CallCounters {
     pub passive: RequestGauge,
     /// Requests that wait on this gateway for an endpoint or a slot.
     pub waiting: RequestGauge,
+    /// The part of `waiting` that is events. Their backlog limits them, so they leave the limit of
+    /// waiting calls to calls.
+    pub waiting_events: RequestGauge,
     /// Load on this gateway, if the function scales by demand.
     pub work: WorkCounter,
     /// The handshake by which calls notify the scaler.

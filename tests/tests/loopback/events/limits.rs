@@ -299,3 +299,25 @@ fn events_that_wait_for_a_start_time_out() -> Result<()> {
         Ok((counted(&gateway, "not-woken")? == PUBLISHER_SHARE).then_some(()))
     })
 }
+
+#[test]
+fn events_that_wait_for_a_start_leave_room_for_calls() -> Result<()> {
+    let functions = r#"
+  never:
+    command: [/bin/sleep, "3600"]
+    annotations:
+      SlimFaas/Function: "true"
+      SlimFaas/SubscribeEvents: reload
+      SlimFaas/WakeOnEvent: "true"
+      SlimFaas/Configuration: '{"DefaultPublish":{"HttpTimeout":3600},"DefaultSync":{"HttpTimeout":1}}'
+"#;
+    let limit = ("SlimFaas__Limits__WaitingPerFunction", "100");
+    let gateway = Gateway::local_with(functions, &[limit])?;
+    fill_share(&gateway)?;
+    gateway.wait_for_metric("slimfaas_function_requests_waiting", &[], PUBLISHER_SHARE)?;
+
+    let problem = gateway.get("/function/never/")?.text();
+
+    assert!(problem.contains("wake-timeout"), "{problem}");
+    Ok(())
+}

@@ -247,6 +247,11 @@ async fn wake_subscriber(
         // No caller retries an event, so it waits even for a broken function.
         fails_fast: false,
     };
+
+    let waiting_events = &function.live.calls.waiting_events;
+    waiting_events.enter();
+    scopeguard::defer! { waiting_events.leave(); }
+
     let wake_result = wake::wake_and_wait(gateway, function, policy).await;
     let ready = wake_result.map_err(|rejection| match rejection {
         Rejection::FunctionRemoved => DeliveryOutcome::Gone,

@@ -27,11 +27,13 @@ impl<'a> WaitingRequest<'a> {
         limit: u32,
     ) -> Result<Self, Rejection> {
         let calls = &function.live.calls;
-        let waiting = match kind {
-            SlotUse::Passive => Self(&calls.passive),
-            SlotUse::Synchronous | SlotUse::Asynchronous => Self(&calls.waiting),
+        let (waiting, events) = match kind {
+            SlotUse::Passive => (Self(&calls.passive), 0),
+            SlotUse::Synchronous | SlotUse::Asynchronous => {
+                (Self(&calls.waiting), calls.waiting_events.get())
+            }
         };
-        let others = waiting.0.enter();
+        let others = waiting.0.enter().saturating_sub(events);
         if others >= limit {
             return Err(Rejection::TooManyWaiting { limit });
         }

@@ -80,7 +80,7 @@ pub struct PodFacts {
     pub terminating_until: Option<i64>,
     /// The status shows a container that runs, or has run.
     pub has_started: bool,
-    /// The status shows a container that runs now.
+    /// The status shows a container that runs now, other than a native sidecar of a failing pod.
     pub has_running_container: bool,
     /// The step that a starting pod waits for.
     pub step: PendingStep,
@@ -201,6 +201,8 @@ impl PodFacts {
         let total_restarts = container_statuses(&status)
             .map(|container| container.restart_count)
             .fold(0, i32::wrapping_add);
+        let stage = stage(object, &status, container);
+        let has_running_container = has_running_container(&status, &stage);
 
         Some(Self {
             // Identity.
@@ -231,11 +233,11 @@ impl PodFacts {
             exits: container_status(&status, &container.name)
                 .and_then(ContainerExits::of)
                 .map(Box::new),
-            stage: stage(object, &status, container),
+            stage,
             grace_seconds,
             terminating_until: deletion.map(|time| time.0.as_second()),
             has_started: container_statuses(&status).any(has_started),
-            has_running_container: container_statuses(&status).any(is_running),
+            has_running_container,
             step: PendingStep::of(spec, &status),
             failure: pod_failure(object),
             created_at: object
@@ -395,6 +397,15 @@ fn has_started(container: &ContainerStatus) -> bool {
     states.any(|state| state.running.is_some() || state.terminated.is_some())
 }
 
+fn has_running_container(status: &PodStatus, stage: &Stage) -> bool {
+    // Once the serving container has failed, only native sidecars (KEP-753) are left among the init
+    // containers, and they merely support it. After a success, they may still have data to send.
+    if matches!(stage, Stage::Failing(reason) if reason != "Completed") {
+        return status.container_statuses.iter().flatten().any(is_running);
+    }
+    container_statuses(status).any(is_running)
+}
+
 fn is_running(container: &ContainerStatus) -> bool {
     container.state.iter().any(|state| state.running.is_some())
 }
@@ -522,6 +533,30 @@ mod tests {
                 ]},
             }));
             assert_eq!(pod.may_be_running(), expected, "{second}");
+        }
+    }
+
+    #[test]
+    fn a_native_sidecar_does_not_keep_a_crashing_pod_running() {
+        let completed = json!({"terminated": {"reason": "Completed", "exitCode": 0}});
+        let failed = json!({"terminated": {"reason": "Error", "exitCode": 1}});
+
+        for (main, expected) in [
+            (json!({"waiting": {"reason": "PodInitializing"}}), true),
+            (json!({"running": {}}), true),
+            (completed, true),
+            (failed, false),
+            (json!({"waiting": {"reason": "CrashLoopBackOff"}}), false),
+        ] {
+            let pod = facts(json!({
+                "spec": {"initContainers": [{"name": "proxy", "restartPolicy": "Always"}]},
+                "status": {
+                    "containerStatuses": [{"name": "main", "state": main}],
+                    "initContainerStatuses": [{"name": "proxy", "state": {"running": {}}}],
+                },
+            }));
+            assert_eq!(pod.may_be_running(), expected, "{main}");
+            assert_eq!(pod.has_running_container, expected, "{main}");
         }
     }
 

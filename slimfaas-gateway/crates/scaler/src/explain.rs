@@ -154,6 +154,10 @@ pub enum NextWake {
     ByAnyRequest,
     /// The requests of listed monitors do not.
     UnlessListed,
+    /// Its namespace has NetworkPolicies, and a request that they reject does not wake it.
+    IfAdmitted,
+    /// Both of these limits apply.
+    IfAdmittedUnlessListed,
     /// Its last start has failed, so the next one may too.
     AfterFailure,
 }
@@ -162,11 +166,16 @@ impl NextWake {
     /// Returns the effect of a request for this function.
     pub fn of(function: &Function) -> Self {
         if function.live.start.progress().has_failed {
-            Self::AfterFailure
-        } else if function.spec.web.monitors == MonitorRules::default() {
-            Self::ByAnyRequest
-        } else {
-            Self::UnlessListed
+            return Self::AfterFailure;
+        }
+
+        let has_policies = function.spec.wakes_on_service && function.workload.has_network_policies;
+        let has_monitors = function.spec.web.monitors != MonitorRules::default();
+        match (has_policies, has_monitors) {
+            (false, false) => Self::ByAnyRequest,
+            (false, true) => Self::UnlessListed,
+            (true, false) => Self::IfAdmitted,
+            (true, true) => Self::IfAdmittedUnlessListed,
         }
     }
 }
@@ -176,6 +185,11 @@ impl fmt::Display for NextWake {
         f.write_str(match self {
             Self::ByAnyRequest => "Wakes on the next request.",
             Self::UnlessListed => "Wakes on the next request that SlimFaas/NoWake does not list.",
+            Self::IfAdmitted => "Wakes on the next request that the NetworkPolicies admit.",
+            Self::IfAdmittedUnlessListed => {
+                "Wakes on the next request that the NetworkPolicies admit and SlimFaas/NoWake does \
+                 not list."
+            }
             Self::AfterFailure => "Its last start failed, and the next request tries again.",
         })
     }

@@ -1,10 +1,12 @@
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 
-use slimfaas_model::function::FunctionId;
+use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::queue::wait::WaitReason;
+use slimfaas_model::scaling::workload::WorkloadState;
 use slimfaas_model::spec::Dependency;
 use slimfaas_model::status::FunctionState::{Asleep, Attention, Awake, Starting};
 use slimfaas_registry::decision::Blocker;
+use slimfaas_registry::{FunctionReport, Registry};
 
 use super::*;
 
@@ -106,6 +108,37 @@ fn says_why_it_sleeps() {
     let text = "Asleep for 14 min. Wakes on the next request. 12 queued calls wait because the queue \
                 is paused; run `slimfaas queue resume web`.";
     check(&paused, Asleep, text);
+}
+
+#[tokio::test(start_paused = true)]
+async fn promises_a_wake_only_to_the_callers_that_network_policies_admit() {
+    let admitted = "Wakes on the next request that the NetworkPolicies admit.";
+    for (has_network_policies, expected) in
+        [(false, "Wakes on the next request."), (true, admitted)]
+    {
+        let registry = Registry::new("slimfaas");
+        registry.put(FunctionReport {
+            id: FunctionId::new("shop", "web"),
+            kind: WorkloadKind::Deployment,
+            created: 0,
+            spec: Arc::new(FunctionSpec {
+                wakes_on_service: true,
+                ..FunctionSpec::default()
+            }),
+            problems: Arc::default(),
+            image: None,
+            replicas_requested: 0,
+            autoscaler: None,
+            workload: WorkloadState {
+                has_network_policies,
+                ..WorkloadState::default()
+            },
+            pods: Vec::new(),
+        });
+
+        let web = Arc::clone(&registry.view().functions()[0]);
+        assert_eq!(NextWake::of(&web).to_string(), expected);
+    }
 }
 
 #[test]

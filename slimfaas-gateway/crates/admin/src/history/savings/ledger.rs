@@ -364,9 +364,14 @@ impl SavingsLedger {
     /// count it twice.
     pub(super) fn merge(&mut self, other: Self) {
         for (namespace, records) in other.namespaces {
-            for (key, record) in records {
+            for (key, mut record) in records {
                 let own = self.entry(&namespace, key, record.since);
                 if record.observed_secs > own.observed_secs {
+                    // The sleep of a dry run exists only in the gateway that has decided it. A new
+                    // gateway finds the pods running, which is no wake.
+                    if record.is_dry {
+                        record.has_slept &= own.has_slept;
+                    }
                     *own = record;
                 }
             }

@@ -147,6 +147,17 @@ async fn a_crash_loses_only_the_time_since_the_last_save_and_says_so() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_restart_is_no_wake_of_a_dry_run() {
+    let cluster = cluster();
+    run(&gateway(RunMode::Dry, None), &cluster, 12).await;
+
+    let report = run(&gateway(RunMode::Dry, Some(Reason::Busy)), &cluster, 1).await;
+
+    assert_eq!(report.asleep_seconds, 600);
+    assert_eq!(report.wakes, 0);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_dry_run_counts_neither_in_metrics_nor_in_the_real_report() {
     let cluster = cluster();
     for (mode, metric) in [(RunMode::Dry, 0.0), (RunMode::Real, 1800.0)] {

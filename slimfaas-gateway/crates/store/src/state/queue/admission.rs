@@ -12,7 +12,7 @@ use slimfaas_model::spec::WhenFull;
 use crate::state::queue::command::{Limit, QueueQuota};
 use crate::state::queue::function::FunctionQueue;
 use crate::state::queue::ledger::{StoreLedger, ledger_key};
-use crate::state::queue::share::{Amount, QueueHolding};
+use crate::state::queue::share::{Amount, FinishedKind, QueueHolding};
 use crate::state::share::AmountUnit;
 
 /// Maximum size of a kept response body, in a store of any size.
@@ -68,6 +68,8 @@ pub struct StoreUsage {
     pub elsewhere: QueueHolding,
     /// The data of the queue's largest holder.
     largest: Amount,
+    /// The data of the queue's largest holder apart from the client.
+    largest_other: Amount,
     when_full: WhenFull,
 }
 
@@ -81,9 +83,6 @@ impl StoreUsage {
         tenant: Tenant,
         client: ClientId,
     ) -> Self {
-        let holders = queue.iter().flat_map(|queue| queue.holders.iter());
-        let amounts = holders.map(|(_, holding)| room.in_queue(holding));
-        let largest = amounts.max_by_key(|amount| amount.bytes);
         let holding = queue.map(|queue| queue.holders.holding(client));
         let everywhere = ledger.clients.held(&ledger_key(client, tenant));
 
@@ -94,7 +93,8 @@ impl StoreUsage {
             queue: queue.map(|queue| queue.held).unwrap_or_default(),
             client: holding.unwrap_or_default(),
             elsewhere: everywhere - holding.unwrap_or_default(),
-            largest: largest.unwrap_or_default(),
+            largest: largest_holding(room, queue, None),
+            largest_other: largest_holding(room, queue, Some(client)),
             when_full: queue.map_or(WhenFull::Reject, |queue| queue.policy.when_full),
         }
     }
@@ -107,17 +107,54 @@ impl StoreUsage {
         }
 
         let own = &self.client;
+        let dead_calls = own.dead_letters - own.dead_callbacks + own.dead_callback_calls;
         let evictable = QueueHolding {
-            calls: own.dead_letters + own.statuses() + Amount::bytes(own.keys.bytes),
-            responses: own.responses,
+            calls: dead_calls + own.statuses() + Amount::bytes(own.keys.bytes),
+            callbacks: own.dead_callback_calls,
+            responses: own.finished_responses,
             ..QueueHolding::default()
         };
+
+        let client = self.client - evictable;
+        let remaining = self.room.in_queue(&client);
+        let stays_largest = remaining.bytes.min(self.largest.bytes) > self.largest_other.bytes;
+        let largest = if stays_largest {
+            remaining
+        } else {
+            self.largest_other
+        };
+
         Self {
             store: self.store - evictable,
             tenant: self.tenant - evictable,
             queue: self.queue - evictable,
-            client: self.client - evictable,
+            client,
+            largest,
             ..*self
+        }
+    }
+
+    /// Returns the kinds of data whose eviction helps a new call or response of `bytes` to fit.
+    pub(super) fn evictable_kinds(
+        &self,
+        limits: &QueueQuota,
+        bytes: u64,
+    ) -> &'static [FinishedKind] {
+        use FinishedKind::{DeadCallback, DeadLetter, EmptyDeadCallback, Key, UnreadResult};
+
+        // Callbacks take room for calls in the store, but not in their queue. If the store or the
+        // namespace is full, then so are these shares of it.
+        let of_store = [Limit::ClientStoreShare, Limit::FunctionShare];
+        match self.room {
+            Room::Calls if self.exceeds(limits, bytes, &of_store) => &[
+                DeadLetter,
+                DeadCallback,
+                EmptyDeadCallback,
+                Key,
+                UnreadResult,
+            ],
+            Room::Calls => &[DeadLetter, Key, UnreadResult],
+            Room::Responses => &[DeadCallback, UnreadResult],
         }
     }
 
@@ -173,10 +210,15 @@ impl StoreUsage {
 
     /// Returns whether a further item of `bytes` would exceed the client's share of all queues.
     pub(super) fn exceeds_store_share(&self, limits: &QueueQuota, bytes: u64) -> bool {
+        self.exceeds(limits, bytes, &[Limit::ClientStoreShare])
+    }
+
+    /// Returns whether a further item of `bytes` would exceed one of the `chosen` limits.
+    fn exceeds(&self, limits: &QueueQuota, bytes: u64, chosen: &[Limit]) -> bool {
         AmountUnit::ALL.into_iter().any(|unit| {
             let amount = unit.of(Amount::item(bytes));
             let mut shares = self.shares(limits, unit).into_iter();
-            shares.any(|(limit, share)| limit == Limit::ClientStoreShare && !share.admits(amount))
+            shares.any(|(limit, share)| chosen.contains(&limit) && !share.admits(amount))
         })
     }
 
@@ -190,6 +232,16 @@ impl StoreUsage {
             .map(|(_, share)| share.used() as f64 / share.limit().max(1) as f64)
             .fold(0.0, f64::max)
     }
+}
+
+/// Returns the data of the largest holder of `queue`, apart from `except`.
+fn largest_holding(room: Room, queue: Option<&FunctionQueue>, except: Option<ClientId>) -> Amount {
+    let holders = queue.iter().flat_map(|queue| queue.holders.iter());
+    holders
+        .filter(|(holder, _)| Some(*holder) != except)
+        .map(|(_, holding)| room.in_queue(holding))
+        .max_by_key(|amount| amount.bytes)
+        .unwrap_or_default()
 }
 
 /// Returns the share of a namespace that has `held`. It leaves half of what the others leave, since

@@ -43,6 +43,12 @@ record! {
         pub callbacks: Amount,
         /// The charge to the room for responses, of unread results and undelivered callbacks.
         pub responses: Amount,
+        /// The part of `responses` that unread results and dead callbacks take.
+        pub finished_responses: Amount,
+        /// The part of `dead_letters` that are result callbacks, with their responses.
+        pub dead_callbacks: Amount,
+        /// The part of `callbacks` that dead callbacks take.
+        pub dead_callback_calls: Amount,
     }
 }
 
@@ -50,7 +56,7 @@ tagged! {
     /// A kind of data that a call leaves behind.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub enum FinishedKind {
-        /// See [`QueueHolding::dead_letters`].
+        /// One of [`QueueHolding::dead_letters`] that is not a result callback.
         DeadLetter = 0,
         /// See [`QueueHolding::keys`].
         Key = 1,
@@ -58,6 +64,21 @@ tagged! {
         UnreadResult = 2,
         /// See [`QueueHolding::read_results`].
         ReadResult = 3,
+        /// One of [`QueueHolding::dead_callbacks`] that carries a response.
+        DeadCallback = 4,
+        /// One of [`QueueHolding::dead_callbacks`] that takes no room for responses.
+        EmptyDeadCallback = 5,
+    }
+}
+
+impl FinishedKind {
+    /// Returns the kind of a dead letter, which tells the rooms that its eviction frees.
+    pub(super) fn of_dead_letter(queued: &QueuedRequest) -> Self {
+        match queued.carries() {
+            None => Self::DeadLetter,
+            Some(response) if response.bytes > 0 => Self::DeadCallback,
+            Some(_) => Self::EmptyDeadCallback,
+        }
     }
 }
 
@@ -87,6 +108,11 @@ impl QueueHolding {
             holding.calls.bytes -= response.bytes;
             holding.callbacks = holding.calls;
             holding.responses = response_charge(response.bytes, queued.body_file);
+            if queued.is_dead() {
+                holding.finished_responses = holding.responses;
+                holding.dead_callbacks = holding.dead_letters;
+                holding.dead_callback_calls = holding.callbacks;
+            }
         }
         holding
     }
@@ -106,6 +132,7 @@ impl QueueHolding {
             holding.unread_results = amount;
             holding.calls = holding.statuses();
             holding.responses = response_charge(bytes, file);
+            holding.finished_responses = holding.responses;
         }
         holding
     }
@@ -149,6 +176,9 @@ impl QueueHolding {
             callbacks: operation(self.callbacks, other.callbacks),
             calls: operation(self.calls, other.calls),
             responses: operation(self.responses, other.responses),
+            finished_responses: operation(self.finished_responses, other.finished_responses),
+            dead_callbacks: operation(self.dead_callbacks, other.dead_callbacks),
+            dead_callback_calls: operation(self.dead_callback_calls, other.dead_callback_calls),
         }
     }
 }

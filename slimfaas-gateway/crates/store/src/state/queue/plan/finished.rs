@@ -130,7 +130,9 @@ impl Queue {
         self.evictions += 1;
         let totals = &mut self.function_mut(function)?.totals;
         match item.kind {
-            FinishedKind::DeadLetter => totals.evicted_dead_letters += 1,
+            FinishedKind::DeadLetter
+            | FinishedKind::DeadCallback
+            | FinishedKind::EmptyDeadCallback => totals.evicted_dead_letters += 1,
             FinishedKind::Key => totals.evicted_keys += 1,
             FinishedKind::UnreadResult => totals.evicted_results += 1,
             FinishedKind::ReadResult => {}
@@ -176,7 +178,9 @@ impl Queue {
     fn delete_item(&mut self, txn: &mut Txn<'_, impl Tables>, item: &IndexedItem) -> Result<()> {
         let id = RequestId(item.name);
         match item.kind {
-            FinishedKind::DeadLetter => {
+            FinishedKind::DeadLetter
+            | FinishedKind::DeadCallback
+            | FinishedKind::EmptyDeadCallback => {
                 let dead = index::queued_request(txn.tables, id, StateTable::Finished, &id.0)?;
                 self.remove(txn, id, dead)
             }

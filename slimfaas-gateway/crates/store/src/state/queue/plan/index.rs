@@ -201,7 +201,8 @@ fn index_rows(queued: &QueuedRequest) -> Vec<(StateTable, Vec<u8>)> {
             ]
         }
         RequestPhase::Dead { order, .. } => {
-            let by_client = finished_key(function, FinishedKind::DeadLetter, queued.client, order);
+            let kind = FinishedKind::of_dead_letter(queued);
+            let by_client = finished_key(function, kind, queued.client, order);
             vec![
                 (StateTable::Dead, pair(function, order).into()),
                 (StateTable::Finished, by_client),

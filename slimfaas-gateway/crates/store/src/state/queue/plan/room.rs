@@ -2,7 +2,7 @@
 //! responses that results and callbacks keep.
 
 use slimfaas_model::codec::Codec;
-use slimfaas_model::function::{FunctionId, StoredPart};
+use slimfaas_model::function::FunctionId;
 use slimfaas_model::net::client::ClientId;
 use slimfaas_model::spec::WhenFull;
 
@@ -13,7 +13,7 @@ use crate::state::queue::call::{CallExtras, CallOptions, KEY_BYTES};
 use crate::state::queue::command::{Enqueue, Limit, NewCall, Reply};
 use crate::state::queue::flow::ReadyClass;
 use crate::state::queue::request::QueuedRequest;
-use crate::state::queue::share::{Amount, FinishedKind, QueueHolding};
+use crate::state::queue::share::{Amount, QueueHolding};
 use crate::state::tables::{Result, StateTable, TableReader, Tables};
 
 /// A client's account in one room of a queue.
@@ -40,17 +40,6 @@ impl<'a> QueueAccount<'a> {
         Self {
             siblings,
             ..Self::new(Room::Calls, &enqueue.function, enqueue.client)
-        }
-    }
-
-    /// Returns the kinds of data whose eviction frees this room.
-    fn evictable(&self) -> &'static [FinishedKind] {
-        use FinishedKind::{DeadLetter, Key, UnreadResult};
-
-        match self.room {
-            Room::Calls => &[DeadLetter, Key, UnreadResult],
-            Room::Responses if self.queue.is_part(StoredPart::Callbacks) => &[DeadLetter],
-            Room::Responses => &[UnreadResult],
         }
     }
 }
@@ -222,7 +211,8 @@ impl Queue {
             }
 
             let function = self.ensure_function(account.queue.clone());
-            if !self.evict_one(txn, function, account.client, account.evictable())? {
+            let kinds = usage.evictable_kinds(&limits, bytes);
+            if !self.evict_one(txn, function, account.client, kinds)? {
                 return Ok(Some(limit));
             }
         }

@@ -778,6 +778,98 @@ fn drop_oldest_evicts_nothing_from_a_function_that_receives_callbacks() {
     assert!(store.has_key(oldest));
 }
 
+/// Lets a call to `f` succeed with a body of `bytes`. Returns the id of its callback in `queue`.
+fn call_back(store: &mut Store, queue: &FunctionId, bytes: u64) -> RequestId {
+    store.configure("f", u32::MAX);
+    let enqueue = store.request(HONEST, "f", 0);
+    let id = enqueue.id;
+    let mut options = Box::new(store.options(id, "f", Call::CalledBack(0)));
+    options.callback.as_mut().unwrap().queue = queue.clone();
+    store.propose(Command::Submit { enqueue, options });
+
+    store.answer(id, 200, bytes);
+    // A callback has the newest id, which is that of its body file if it has one.
+    RequestId(store.calls.to_be_bytes())
+}
+
+#[test]
+fn drop_oldest_evicts_a_dead_callback_only_if_that_makes_room() {
+    for (queue, pending_bytes, is_evicted) in [
+        (function("f").part(StoredPart::Callbacks), MIB, true),
+        (function("f").part(StoredPart::Callbacks), 60 * MIB, false),
+        (function("g"), MIB, true),
+        (function("g"), 60 * MIB, false),
+    ] {
+        let mut store = Store::new(256 * MIB);
+        store.when_full = WhenFull::DropOldest;
+        store.configure("g", u32::MAX);
+        let dead = call_back(&mut store, &queue, 61 * MIB - pending_bytes);
+        store.answer(dead, 404, 0);
+        call_back(&mut store, &queue, pending_bytes);
+
+        let new = call_back(&mut store, &queue, 60 * MIB);
+
+        assert_eq!(store.has_request(dead), !is_evicted);
+        assert_eq!(store.has_request(new), is_evicted);
+        check_accounts(&store.machine);
+    }
+}
+
+#[test]
+fn drop_oldest_evicts_no_result_for_the_room_that_callbacks_take() {
+    let mut store = Store::new(256 * MIB);
+    store.when_full = WhenFull::DropOldest;
+    let old = store.send(HONEST, "g", 0, Call::Kept(MIB)).unwrap();
+    call_back(&mut store, &function("g"), 60 * MIB);
+
+    store.send(HONEST, "g", 0, Call::Kept(60 * MIB)).unwrap();
+
+    assert!(store.has_whole_result(old));
+}
+
+#[test]
+fn drop_oldest_evicts_no_dead_callback_for_a_call_whose_queue_is_full() {
+    let mut store = Store::new(256 * MIB);
+    store.when_full = WhenFull::DropOldest;
+    store.configure("g", u32::MAX);
+    let callback = call_back(&mut store, &function("g"), MIB);
+    store.answer(callback, 404, 0);
+    let old = store
+        .send(HONEST, "g", 60 * MIB, Call::Failing(404))
+        .unwrap();
+
+    store.send(HONEST, "g", 60 * MIB, Call::Hanging).unwrap();
+
+    assert!(!store.has_request(old));
+    assert!(store.has_request(callback));
+}
+
+#[test]
+fn drop_oldest_evicts_a_dead_callback_for_a_call_whose_share_of_the_store_is_full() {
+    for response_bytes in [0, KIB] {
+        let mut store = Store::new(256 * MIB);
+        // The namespace can have 15 of these requests, and one client 14.
+        store
+            .machine
+            .set_limits(|limits| limits.total_requests = 20);
+        store.when_full = WhenFull::DropOldest;
+        store.configure("g", u32::MAX);
+        let mut dead = Vec::new();
+        for _ in 0..14 {
+            let callback = call_back(&mut store, &function("g"), response_bytes);
+            store.answer(callback, 404, 0);
+            dead.push(callback);
+        }
+        assert_eq!(store.machine.of("g").dead, 14);
+
+        store.send(HONEST, "g", 0, Call::Hanging).unwrap();
+
+        assert!(!store.has_request(dead[0]));
+        assert_eq!(store.machine.of("g").dead, 13);
+        check_accounts(&store.machine);
+    }
+}
+
 #[test]
 fn forgets_the_results_and_keys_of_one_client_or_of_all() {
     let mut store = Store::new(256 * MIB);

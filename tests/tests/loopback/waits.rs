@@ -181,6 +181,7 @@ fn a_failing_function_is_repaired() -> Result<()> {
     stage.send(20)?;
     stage.explains("for a retry;")?;
     stage.explains("for the retry budget")?;
+    stage.explains("caused by the status 503")?;
     stage.alerts_by("slimfaas_function_queue_postponed_items")?;
 
     code.store(200, Ordering::SeqCst);

@@ -197,6 +197,7 @@ fn summarize_queue(store: &Store, function: &FunctionId) -> QueueSummary {
         pending: if queue.paused { 0 } else { queue.active() },
         dead: queue.dead,
         waits: queue.waits(),
+        retry_cause: store.retry_cause(function),
         undelivered_callbacks: callbacks.pending() - callbacks.running + callbacks.dead,
     }
 }

@@ -12,6 +12,8 @@ pub struct QueueSummary {
     pub dead: u64,
     /// Number of calls that wait, for each reason that applies.
     pub waits: Vec<(WaitReason, u64)>,
+    /// The HTTP status that has caused the latest retry, if it is known.
+    pub retry_cause: Option<u16>,
     /// Result callbacks to other servers that wait, or are dead letters.
     pub undelivered_callbacks: u64,
 }
@@ -24,6 +26,12 @@ impl QueueSummary {
         })
     }
 
+    fn has_waiting_retries(&self) -> bool {
+        self.waits
+            .iter()
+            .any(|(reason, _)| matches!(reason, WaitReason::RetryDelay | WaitReason::RetryBudget))
+    }
+
     /// Returns a sentence for each wait of the function `name`, each after a space.
     pub(super) fn describe_waits(&self, name: &str) -> String {
         let mut text = String::new();
@@ -31,6 +39,12 @@ impl QueueSummary {
             let calls = counted(count, "queued call");
             let verb = if count == 1 { "waits" } else { "wait" };
             text += &format!(" {calls} {verb} {}.", cause_and_remedy(reason, name));
+        }
+
+        if let Some(status) = self.retry_cause
+            && self.has_waiting_retries()
+        {
+            text += &format!(" The latest retry was caused by the status {status}.");
         }
 
         if self.undelivered_callbacks > 0 {
@@ -77,6 +91,23 @@ fn cause_and_remedy(reason: WaitReason, name: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn names_the_status_only_while_a_retry_waits() {
+        for (reason, is_named) in [
+            (WaitReason::RetryDelay, true),
+            (WaitReason::RetryBudget, true),
+            (WaitReason::Paused, false),
+        ] {
+            let queue = QueueSummary {
+                waits: vec![(reason, 2)],
+                retry_cause: Some(503),
+                ..QueueSummary::default()
+            };
+            let text = queue.describe_waits("shop");
+            assert_eq!(text.contains("status 503"), is_named, "{text}");
+        }
+    }
 
     #[test]
     fn suggested_commands_name_the_function() {

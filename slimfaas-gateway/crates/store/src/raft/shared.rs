@@ -278,6 +278,8 @@ pub(super) struct QueueCounters {
     pub(super) functions: BTreeMap<FunctionId, FunctionQueue>,
     pub(super) ledger: StoreLedger,
     pub(super) by_number: BTreeMap<u64, FunctionId>,
+    /// The status behind the latest retry that this process has applied for each of `functions`.
+    pub(super) retry_causes: BTreeMap<FunctionId, Option<u16>>,
     /// Functions whose queue has changed since `Store::take_changed_queues`; `None` if all may
     /// have.
     pub(super) changed: Option<BTreeSet<FunctionId>>,
@@ -300,6 +302,7 @@ impl QueueCounters {
             && let Some(former) = self.functions.remove(&id)
         {
             self.ledger.remove(&former);
+            self.retry_causes.remove(&id);
             self.mark_changed(&id);
         }
     }
@@ -614,6 +617,12 @@ impl StoreShared {
             }
         }
         (queues.requests, queues.bytes) = state.totals();
+
+        for (number, status) in state.retry_causes() {
+            if let Some(id) = queues.by_number.get(number).cloned() {
+                queues.retry_causes.insert(id, *status);
+            }
+        }
     }
 
     fn publish_succeeded(&self, state: &Queue) {

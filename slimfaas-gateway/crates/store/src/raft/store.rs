@@ -553,6 +553,13 @@ impl Store {
         self.shared().queues.lock().functions.get(function).cloned()
     }
 
+    /// Returns the HTTP status that has caused the latest retry in a function's queue. It is `None`
+    /// if that attempt got no response, or has ended before this process loaded the state.
+    pub fn retry_cause(&self, function: &FunctionId) -> Option<u16> {
+        let queues = self.shared().queues.lock();
+        queues.retry_causes.get(function).copied().flatten()
+    }
+
     /// Returns the queue counters of all functions, ordered by namespace and name.
     pub fn queues(&self) -> Vec<FunctionQueue> {
         self.shared().function_queues()

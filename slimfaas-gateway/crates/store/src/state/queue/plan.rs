@@ -88,6 +88,9 @@ pub(crate) struct Queue {
     succeeded: Vec<(RequestId, QueuedRequest)>,
     /// Requests that have become dead letters since the last `take_died` or `save`.
     died: Vec<RequestRecord>,
+    /// The status that has caused the latest retry of each function since the last `save`, if that
+    /// attempt got a response. No apply rule reads it.
+    retry_causes: BTreeMap<u64, Option<u16>>,
 }
 
 /// The context of one command.
@@ -276,6 +279,7 @@ impl Queue {
     pub(crate) fn save(&mut self, tables: &mut impl Tables) -> Result<()> {
         self.succeeded.clear();
         self.died.clear();
+        self.retry_causes.clear();
         self.evictions = 0;
         self.holdings.save(tables)?;
         self.flows.save(tables)?;
@@ -340,6 +344,11 @@ impl Queue {
     /// Requests that have succeeded since the last `save`.
     pub(crate) fn succeeded(&self) -> &[(RequestId, QueuedRequest)] {
         &self.succeeded
+    }
+
+    /// The status behind the latest retry since the last `save`, by the number of its function.
+    pub(crate) fn retry_causes(&self) -> &BTreeMap<u64, Option<u16>> {
+        &self.retry_causes
     }
 
     /// Returns the new dead letters, each once.

@@ -205,6 +205,7 @@ impl Queue {
 
         let now_ms = self.meta.clock_ms;
         let function = queued.function;
+        let status = end.status();
         self.leave_phase(txn, &mut queued)?;
         queued.accepted_by = match end {
             AttemptEnd::AcceptedBy(pod) => Some(pod),
@@ -231,6 +232,14 @@ impl Queue {
         }
         if is_finished && got_accepted {
             txn.revoke_attempt(id, &queued);
+        }
+        if was_sent
+            && matches!(
+                action,
+                NextAction::Retry(_) | NextAction::ExcusedRetry(_) | NextAction::UncountedRetry(_)
+            )
+        {
+            self.retry_causes.insert(function, status);
         }
 
         match action {

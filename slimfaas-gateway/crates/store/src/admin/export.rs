@@ -215,16 +215,20 @@ impl Backup {
     /// Writes the backup. Blocks for as long as `output` does, which must therefore have a timeout.
     /// A failure is logged and ends the stream early, with its reason if possible, so that the
     /// reader's verification fails.
-    pub fn write_to(mut self, output: impl Write) {
+    pub fn write_to(mut self, mut output: impl Write) {
         let BackupHeader {
             requests,
             is_linearizable,
             ..
         } = self.copy.header;
-        match self.write(output) {
+        match self.write(&mut output) {
             Ok(()) => tracing::info!(requests, is_linearizable, "sent a backup of the store"),
             Err(error) => tracing::warn!(%error, "aborted a backup of the store"),
         }
+
+        // A reader that has seen the end of the output may begin the next operation at once.
+        drop(self);
+        drop(output);
     }
 
     fn write(&mut self, output: impl Write) -> Result<(), AdminError> {

@@ -46,6 +46,36 @@ async fn restore(admin: &StoreAdmin, backup: Vec<u8>, force: bool) -> Result<(),
     Ok(())
 }
 
+/// An output whose reader begins another backup as soon as it is closed.
+struct EagerReader(StoreAdmin);
+
+impl io::Write for EagerReader {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl Drop for EagerReader {
+    fn drop(&mut self) {
+        self.0.backup().expect("the first backup has ended");
+    }
+}
+
+#[tokio::test]
+async fn a_backup_can_begin_once_the_output_of_the_previous_one_is_closed() {
+    let cluster = BodiesCluster::of(&["a"]).await;
+    let admin = admin(&cluster, "a");
+    cluster.enqueue("a", id(1), &content(1)).await;
+
+    let backup = begin_backup(&admin).await.unwrap();
+    let writing = admin.spawn(|admin| backup.write_to(EagerReader(admin.clone())));
+    writing.await.unwrap();
+}
+
 #[tokio::test]
 async fn restores_the_body_of_a_request_that_ended_during_the_backup() {
     let cluster = BodiesCluster::of(&["a"]).await;

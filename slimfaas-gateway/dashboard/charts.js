@@ -79,8 +79,9 @@ function plotSteps({ Steps: steps, receivedAt }, time) {
 	let right = WIDTH;
 	for (const [ago, requested, ready, isFailing] of steps.toReversed()) {
 		const begin = Math.min(ago + passed, time);
+		// Several steps can begin in the same second.
 		if (begin <= end) {
-			break;
+			continue;
 		}
 
 		const kind = isFailing ? "failed" : stepKind(requested, ready);

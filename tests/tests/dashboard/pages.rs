@@ -173,6 +173,24 @@ fn layout_fits_extreme_content() -> Result<()> {
     Ok(())
 }
 
+#[test]
+fn a_start_within_one_second_hides_no_earlier_replicas() -> Result<()> {
+    let Some(tools) = chromium("a_start_within_one_second_hides_no_earlier_replicas") else {
+        return Ok(());
+    };
+    let mut function = shop().remove(0);
+    function.steps = &[(30.0, 0, 0, 0), (10.0, 1, 0, 0), (10.0, 1, 1, 0)];
+    let stage = stage::start(&[function])?;
+
+    let mut browser = Browser::start(&tools)?;
+    browser.open(&format!("http://{}/", stage.address))?;
+    browser.see("tr", "invoices")?;
+
+    let label = browser.evaluate("document.querySelector('tr .strip').ariaLabel")?;
+    ensure!(label.to_string().contains("asleep for"), "{label}");
+    Ok(())
+}
+
 fn check(browser: &mut Browser, url: &str, axe: &str, context: &str) -> Result<()> {
     ensure_clean(browser, url, context)?;
     browser.evaluate(format!("{axe};0"))?;

@@ -1,5 +1,5 @@
 //! Releases the requests of frozen pods by in-place resize, and restores them after a thaw;
-//! `docs/reference/freezing.md` describes the behaviour. No call waits for any of this.
+//! `docs/guides/freezing.md` describes the behaviour. No call waits for any of this.
 //!
 //! A pod that does not get its requests back is replaced: the scaler adds a replica, every gateway
 //! drains the pod once that is ready, and the leader evicts it. Only the leader writes to the API

@@ -63,7 +63,7 @@ async fn read_copy(cluster: &RemoteCluster, obstacle: &str) -> Result<SavingsRep
     let json = status.and_then(|status| status.data?.remove(REPORT));
     let json = json.context(format!(
         "the namespace {namespace} has no copy of the report that you may read. A dry run writes \
-         none; see docs/reference/report.md#access\nNo gateway can be asked either: {obstacle}"
+         none; see docs/guides/report.md#access\nNo gateway can be asked either: {obstacle}"
     ))?;
 
     let savings: SavingsReport = serde_json::from_str(&json)?;

@@ -344,8 +344,8 @@ const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__WaitingPageTemplate"],
         default: "",
-        doc: "A [template](web-applications.md#waiting-page) that replaces the built-in waiting \
-              page.",
+        doc: "A [template](../guides/web-applications.md#your-own-page) that replaces the \
+              built-in waiting page.",
         value: Text("HTML, up to 16 KiB", |draft, text| {
             waiting_page::validate(text)?;
             set(&mut draft.config.waiting_page, Ok(Some(text.to_owned())))

@@ -415,10 +415,10 @@ pub(super) const ANNOTATIONS: &[Annotation] = &[
         default: "empty",
         doc: "Traffic that neither wakes the function nor keeps it awake. `Path:`, \
               `UserAgent:` and `Monitor:` select [GET and HEAD \
-              requests](../guides/web-applications.md#requests-that-do-not-wake). \
+              requests](../guides/monitors.md). \
               `Caller:` selects the connections of a [caller](#callers) to the function's \
               pods and [Services](../guides/services.md), and `Network:` those of [clients outside \
-              of the cluster](../guides/services.md#health-checks).",
+              of the cluster](../guides/monitors.md#monitors-that-call-a-service).",
         read: no_wake::read,
     },
     Annotation {

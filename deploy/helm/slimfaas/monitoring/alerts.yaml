@@ -43,7 +43,7 @@ spec:
           labels: {severity: critical}
           annotations:
             summary: "The guard of a pod of {{ $labels.namespace }}/{{ $labels.function }} is missing or unconfirmed."
-            runbook: The function's Event Unprotected names the cause; see docs/reference/why.md#protection.
+            runbook: The function's Event Unprotected names the cause; see docs/operations/why.md#protection.
         - alert: SlimFaasPodsUnclassified
           expr: max by (namespace, pod) (slimfaas_agent_pods_unclassified) > 0
           for: 2m

@@ -195,7 +195,7 @@ fn misspelled_metrics_and_labels_are_found() -> Result<()> {
 #[test]
 fn the_guide_names_existing_metrics_and_alerts() -> Result<()> {
     let docs = deploy().with_file_name("docs");
-    let guide = fs::read_to_string(docs.join("reference/telemetry.md"))?;
+    let guide = fs::read_to_string(docs.join("operations/telemetry.md"))?;
     let (_, section) = guide
         .split_once("## Lost and stuck work")
         .context("the guide has the table")?;

@@ -176,7 +176,7 @@ resources:
   limits: {memory: 512Mi}
 
 # A stopping gateway finishes its calls, so this must be a minute longer than the longest one. An idle gateway ends after about
-# 20 seconds (docs/reference/kubernetes.md#stopping-a-gateway).
+# 20 seconds (docs/operations/upgrade.md#stopping-a-gateway).
 terminationGracePeriodSeconds: 300
 
 # Lets only one gateway be evicted at a time.

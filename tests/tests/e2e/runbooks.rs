@@ -1,5 +1,4 @@
-//! Executes the runbooks of `docs/operations/operations.md` and `docs/operations/kubernetes.md` as
-//! they are written.
+//! Executes the runbooks in `docs/operations` as they are written.
 
 use std::process::Command;
 
@@ -17,6 +16,7 @@ fn execute(fixture: &Fixture, heading: &str, dir: &Scratch) -> Result<()> {
     let read = |page: &str| std::fs::read_to_string(repository().join("docs").join(page));
     let pages = [
         read("operations/operations.md")?,
+        read("operations/upgrade.md")?,
         read("operations/kubernetes.md")?,
     ];
     let section = pages

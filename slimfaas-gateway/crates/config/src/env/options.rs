@@ -373,9 +373,9 @@ const OPTIONS: &[EnvOption] = &[
         names: &["SlimFaas__DrainDelaySeconds"],
         default: "",
         doc: "Time without a new call after which a [stopping \
-              gateway](../operations/kubernetes.md#upgrade) closes its ports. Raise it if your \
-              ingress controller takes longer to remove a pod from its routes. Outside Kubernetes, \
-              the time counts from the signal. When not set: 20 on Kubernetes, else 0.",
+              gateway](../operations/upgrade.md#stopping-a-gateway) closes its ports. Raise it if \
+              your ingress controller takes longer to remove a pod from its routes. Outside \
+              Kubernetes, the time counts from the signal. When not set: 20 on Kubernetes, else 0.",
         value: Seconds(0..=HOUR_MS, |draft, time| draft.drain_delay = Some(time)),
     },
     EnvOption {

@@ -15,6 +15,7 @@ use super::demo::{Demo, DemoCaller, FUNCTIONS, GATEWAY};
 use super::quick_start::{NAMESPACE, QuickStart};
 
 const INSTALL_GUIDE: &str = "docs/operations/kubernetes.md";
+const UNINSTALL_GUIDE: &str = "docs/operations/uninstall.md";
 const REFERENCE: &str = "docs/reference/kubernetes.md";
 const TENANTS: [&str; 2] = ["shop", "staging"];
 
@@ -36,10 +37,8 @@ fn plain_manifests_run_the_demo_and_their_removal_restores_what_sleeps() -> Resu
     };
     let installation = Page::read(INSTALL_GUIDE)?
         .section("## Install with kubectl", "## Admin token and dashboard")?;
-    let removal = Page::read(INSTALL_GUIDE)?.section(
-        "### Uninstall with kubectl",
-        "### Restore without a gateway",
-    )?;
+    let removal = Page::read(UNINSTALL_GUIDE)?
+        .section("## Uninstall with kubectl", "## Restore without a gateway")?;
 
     start.install_ingress_controller()?;
     start.follow(&installation)?;

@@ -17,7 +17,7 @@ fn execute(fixture: &Fixture, heading: &str, dir: &Scratch) -> Result<()> {
     let pages = [
         read("operations/operations.md")?,
         read("operations/upgrade.md")?,
-        read("operations/kubernetes.md")?,
+        read("operations/uninstall.md")?,
     ];
     let section = pages
         .iter()

@@ -13,7 +13,7 @@ use crate::output::note;
 
 const FAILURE: &str = "workloads may still be asleep, and the gateways put none to sleep while their \
     StatefulSet has the annotation slimfaas.io/uninstalling; see \
-    docs/reference/kubernetes.md#restoring-workloads";
+    docs/operations/uninstall.md#restoring-workloads";
 
 #[derive(Args)]
 pub(super) struct RestoreArguments {

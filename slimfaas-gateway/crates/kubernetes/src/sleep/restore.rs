@@ -457,7 +457,7 @@ impl<'a> Restorer<'a> {
         let names = names.join(", ");
         let note = format!(
             "Workloads in {names} may still be asleep. Restore them from the ConfigMap \
-             {RECORDS}; see docs/operations/kubernetes.md#restore-without-a-gateway."
+             {RECORDS}; see docs/operations/uninstall.md#restore-without-a-gateway."
         );
         (self.report)(&note);
 

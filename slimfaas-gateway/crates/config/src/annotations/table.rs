@@ -268,7 +268,7 @@ pub(super) const ANNOTATIONS: &[Annotation] = &[
         default: "empty",
         doc: "Lets external callers delay asynchronous calls and stored events by up to these \
               seconds, and order them: `Delay:3600,OrderingKey`. Without it, they get 403 \
-              ([external callers](durable-calls.md#external-callers)).",
+              ([external callers](../guides/durable-calls.md#external-callers)).",
         read: durable::external_options,
     },
     Annotation {

@@ -537,7 +537,7 @@ const OPTIONS: &[EnvOption] = &[
         names: &["SlimFaas__Queue__IdentityHeaders"],
         default: "",
         doc: "Headers in which your ingress names the user, besides [those that are \
-              recognized](durable-calls.md#scope-of-a-key). Users with different values \
+              recognized](../guides/durable-calls.md#scope-of-a-key). Users with different values \
               do not share idempotency keys.",
         value: List("names of headers, separated by commas", |draft, text| {
             draft.config.identity_headers = values::header_names(text)?;

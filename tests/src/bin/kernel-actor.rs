@@ -7,7 +7,7 @@
 )]
 
 use std::io::{self, BufRead, Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::os::fd::AsRawFd;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -88,6 +88,9 @@ impl Actor {
 
             // Clients that keep their connection.
             ["connect", address] => self.connect(address.parse()?),
+            ["connect-from", source, address] => {
+                self.connect_from(source.parse()?, address.parse()?)
+            }
             ["connect-anonymously", address] => self.connect_anonymously(address.parse()?),
             ["lend", address] => self.lend(address.parse()?),
             ["scrape"] => self.scrape(),
@@ -258,6 +261,14 @@ impl Actor {
             }
             Err(error) => unconnected(error),
         }
+    }
+
+    fn connect_from(&mut self, source: IpAddr, address: SocketAddr) -> Result<String> {
+        let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
+        socket.bind(&SocketAddr::new(source, 0).into())?;
+        socket.connect_timeout(&address.into(), TIMEOUT)?;
+        self.opened.push(socket.into());
+        Ok("connected".to_owned())
     }
 
     /// Connects, and returns the process id and the descriptor, from which the test copies the

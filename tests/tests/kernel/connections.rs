@@ -1,6 +1,7 @@
 //! The agent counts the direct connections of functions, and redirects those for sleeping ones.
 
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -41,6 +42,12 @@ impl CountingNode {
 
     /// Starts a process in the pod of `namespace/name`.
     pub(super) fn start(&self, workload: &str) -> Result<Actor> {
+        let container = self.put_pod(workload, |_| {})?;
+        Actor::start(&self.network.name, &container)
+    }
+
+    /// Adds or replaces the pod of `namespace/name`, and returns the cgroup of its container.
+    pub(super) fn put_pod(&self, workload: &str, edit: impl FnOnce(&mut Value)) -> Result<PathBuf> {
         let (namespace, name) = workload
             .split_once('/')
             .context("the workload has no namespace")?;
@@ -51,8 +58,9 @@ impl CountingNode {
             pod["metadata"]["annotations"] = json!({"SlimFaas/Function": "true", "SlimFaas/NoWake": "Caller:backup, Caller:tools/crawler, Path:/health"});
             pod["status"]["podIP"] = POD.parse::<SocketAddr>()?.ip().to_string().into();
         }
+        edit(&mut pod);
         self.setup.api.add_object("pods", pod);
-        Actor::start(&self.network.name, &container(&self.setup.node, &uid)?)
+        container(&self.setup.node, &uid)
     }
 
     fn add_service(&self) {

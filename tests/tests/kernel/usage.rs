@@ -38,6 +38,14 @@ impl Conversation {
         self.server.send("accept").map(drop)
     }
 
+    /// Like [`Self::open`], from another address than that of the gateway's pod.
+    fn open_from(&mut self, source: &str, port: u16) -> Result<()> {
+        self.server.send(&format!("listen-plainly [::]:{port}"))?;
+        self.client
+            .send(&format!("connect-from {source} 127.0.0.2:{port}"))?;
+        self.server.send("accept").map(drop)
+    }
+
     fn ask(&mut self, text: &str) -> Result<()> {
         self.client
             .send(&format!("write {}", to_hex(text.as_bytes())))
@@ -246,5 +254,77 @@ fn inbound_connections_that_are_older_than_the_agent_count_from_their_next_packe
         node.wait_report("both have ended", |report| {
             (report.open, report.passive) == (0, 0)
         })
+    });
+}
+
+#[test]
+fn silent_connections_that_are_older_than_the_agent_count_until_they_end_or_are_idle() {
+    with_fixture("silent_and_older", |fixture| {
+        let node = CountingNode::new(fixture)?;
+        let mut session = Conversation::new(&node, "shop/orders", "tools/psql")?;
+        let mut proxy = Conversation::new(&node, "shop/orders", "edge/envoy")?;
+        session.open_from("127.0.0.8", 5432)?;
+        proxy.open_from("127.0.0.9", 8080)?;
+
+        let mut agent = node.setup.start_agent_with(&[])?;
+        node.wait_report("both are use", |report| report.open == 2)?;
+        proxy.ask(VISIT)?;
+        proxy.answer(OK)?;
+        node.wait_report("the proxy is idle", |report| {
+            (report.open, report.passive) == (1, 1)
+        })?;
+
+        agent.terminate(std::time::Duration::from_secs(60))?;
+        let _agent = node.setup.start_agent_with(&[])?;
+        node.next_report("orders")?;
+        node.wait_report("the next agent finds the session", |report| {
+            report.open == 1
+        })?;
+
+        session.client.send("close")?;
+        session.server.send("close")?;
+        node.wait_report("the session has ended", |report| report.open == 0)
+    });
+}
+
+#[test]
+fn a_worker_whose_silent_connection_is_older_than_the_agent_is_a_calling_member() {
+    with_fixture("a_silent_worker", |fixture| {
+        let node = CountingNode::new(fixture)?;
+        let mut talk = Conversation::new(&node, "shop/orders", "shop/worker")?;
+        node.put_pod("shop/worker", |pod| {
+            pod["status"]["podIP"] = "127.0.0.8".into();
+        })?;
+        talk.open_from("127.0.0.8", 6379)?;
+        node.setup
+            .annotate_namespace("shop", &json!({"SlimFaas/Group": "staging"}));
+
+        let _agent = node.setup.start_agent_with(&[])?;
+
+        node.wait_report("the worker is named, and is no use", |report| {
+            (report.open, report.version) == (0, 0) && report.members == ["worker"]
+        })
+    });
+}
+
+#[test]
+fn a_restarted_agent_takes_no_counted_connection_for_an_older_one() {
+    with_fixture("counted_is_not_older", |fixture| {
+        let node = CountingNode::new(fixture)?;
+        let mut talk = Conversation::new(&node, "shop/orders", "edge/envoy")?;
+        let mut agent = node.setup.start_agent_with(&[])?;
+        // The kernel knows this caller by its tag, and no pod has its address.
+        talk.open_from("127.0.0.9", 8080)?;
+        talk.ask(VISIT)?;
+        talk.answer(OK)?;
+
+        agent.terminate(std::time::Duration::from_secs(60))?;
+        let _agent = node.setup.start_agent_with(&[])?;
+
+        for _ in 0..2 {
+            let report = node.next_report("orders")?;
+            ensure!((report.open, report.passive) == (0, 1), "{report:?}");
+        }
+        Ok(())
     });
 }

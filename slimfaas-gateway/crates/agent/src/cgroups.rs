@@ -46,6 +46,16 @@ pub(crate) fn has_container(pod: &Path, container: CgroupId) -> bool {
     })
 }
 
+/// Returns the lowest ID among the first threads of a pod, which is usually that of its sandbox.
+pub(crate) fn first_process(pod: &Path) -> Option<u32> {
+    const EXAMINED_MAX: usize = 256;
+
+    let mut ids = Vec::new();
+    list_threads(pod, CONTAINER_LEVELS, EXAMINED_MAX, &mut ids);
+    // A thread of another PID namespace is listed as 0.
+    ids.into_iter().filter(|id| *id != 0).min()
+}
+
 /// Returns the kernel's counts of the cgroups below `root`, which change when one is created or
 /// removed, unless the two cancel out.
 pub(crate) fn read_stat(root: &Path) -> Option<Vec<u8>> {

@@ -9,7 +9,8 @@
 //!    sleeping functions to a gateway.
 //! 4. [`kernel`] loads the programs and writes their maps, and [`freezer`] freezes idle pods.
 //! 5. `sampler` reads the use of pods: their direct `connections` without the `requests` of
-//!    monitors, the `commands` of people, and their `cpu` time.
+//!    monitors, those that are `older` than the agent, the `commands` of people, and their `cpu`
+//!    time.
 //! 6. `gateways` reports the result, with the `denials`. `status` serves probes and metrics.
 //!
 //! [`capabilities`] reports what a node lacks, and `paths` locates the cgroups and the bpffs.
@@ -29,6 +30,7 @@ mod gateways;
 pub mod kernel;
 mod limits;
 mod observed;
+mod older;
 mod paths;
 mod policy;
 mod probes;

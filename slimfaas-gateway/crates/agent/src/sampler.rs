@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use slimfaas_ebpf::contract::{PortFlags, PortKey};
 use slimfaas_model::access::visibility::CallerSelector;
 use slimfaas_model::agent::{PodConnections, PodWork, WorkKind};
 use slimfaas_model::share::Tally;
@@ -20,6 +21,7 @@ use crate::cpu::{self, CpuMeter};
 use crate::kernel::{self, CommandMap, ConnectionCounts, Kernel, KernelCommands, KernelError};
 use crate::limits::{AgentLimit, ExceededLimits};
 use crate::observed::{CgroupId, ObservedState, PodCgroup};
+use crate::older::OlderConnections;
 use crate::policy::NodePolicy;
 use crate::{cgroups, requests};
 
@@ -34,6 +36,7 @@ type LocalPods<'a> = BTreeMap<CgroupId, &'a NodePod>;
 #[derive(Default)]
 pub(crate) struct UseSampler {
     callers: PodCallers,
+    older: OlderConnections,
     commands: CommandReading,
     descendants: CommandReading,
     cpu_meters: BTreeMap<CgroupId, CpuMeter>,
@@ -116,6 +119,8 @@ impl UseSampler {
             self.select_sampled(counts, observed)?;
         }
         self.evict_callers(counts, &pods, &mut reading)?;
+        self.older.update(reported_pods(observed), counts, now);
+        let uncounted = self.add_older_connections(observed, policy, &mut reading);
         if let Some(commands) = &kernel.commands {
             self.add_commands(commands, observed, &pods, &mut reading)?;
         }
@@ -137,9 +142,10 @@ impl UseSampler {
         let mut threads = Tally::default();
         let mut reports = Vec::new();
         for (pod, cgroup) in reported_pods(observed) {
-            let Ok(total) = counts.read(cgroup.id) else {
+            let Ok(mut total) = counts.read(cgroup.id) else {
                 continue;
             };
+            total.direct = total.direct.wrapping_add(uncounted.held(&cgroup.id));
             let mut report = self.callers.report(pod, cgroup.id, total, now);
             report.work = self.measure_work(pod, cgroup, &mut threads, now);
             report.example = self.callers.update_example(cgroup.id, &mut uses, booted_at);
@@ -220,6 +226,53 @@ impl UseSampler {
             }
         }
         Ok(())
+    }
+
+    /// Adds the connections that the kernel has not adopted yet, as silent ones. Returns their
+    /// number for each pod.
+    ///
+    /// A caller with a counted connection gets none: that may be the same connection, and otherwise
+    /// silent ones would not change whether the caller uses the pod.
+    fn add_older_connections(
+        &self,
+        observed: &ObservedState,
+        policy: &NodePolicy,
+        reading: &mut CallerCounts,
+    ) -> Tally<CgroupId> {
+        let mut added = Tally::default();
+        for (cgroup, callers) in reading {
+            let mut by_address = BTreeMap::<_, u64>::new();
+            for (ip, port) in self.older.of(*cgroup) {
+                let flags = policy.maps.ports.get(&PortKey::new(*cgroup, port));
+                if !flags.is_some_and(|flags| flags.has(PortFlags::NO_CALLS)) {
+                    *by_address.entry(ip).or_default() += 1;
+                }
+            }
+            if by_address.is_empty() {
+                continue;
+            }
+
+            let counted_workloads: BTreeSet<_> = callers
+                .iter()
+                .filter(|(_, counts)| connections::open_count(counts.open) > 0)
+                .filter_map(|(caller, _)| Some(identify(*caller, observed, policy)?.owner))
+                .collect();
+            for (ip, count) in by_address {
+                // Even an empty entry keeps the caller's workload known once its pod has gone.
+                let counts = callers.entry(CallerKey::Address(ip)).or_default();
+                // A gateway knows its own calls.
+                let is_known = observed.pods.at_address(ip).any(|pod| {
+                    counted_workloads.contains(&pod.owner)
+                        || observed.installation_of(pod).is_some()
+                });
+                if !is_known && connections::open_count(counts.open) == 0 {
+                    counts.open = count;
+                    counts.silent = count;
+                    added.add(*cgroup, count);
+                }
+            }
+        }
+        added
     }
 
     /// Adds a busy connection for each container in which a person runs a command, and finds the

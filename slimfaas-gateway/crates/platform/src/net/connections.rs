@@ -3,11 +3,13 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader};
+use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
 // TCP states, as `/proc/net/tcp` encodes them.
 const ESTABLISHED: &str = "01";
 const SYN_RECV: &str = "03";
+const TIME_WAIT: &str = "06";
 /// The client has closed its side, but may still wait for a response.
 const CLOSE_WAIT: &str = "08";
 const LISTEN: &str = "0A";
@@ -21,18 +23,72 @@ const READ_BUFFER_BYTES: usize = 64 << 10;
 ///
 /// Fails if the socket table cannot be read, for example because the process has exited.
 pub fn to_servers_of(proc: &Path, process: u32) -> io::Result<Vec<u16>> {
-    let mut connected_ports = Vec::new();
+    let mut ports = Vec::new();
+    each_inbound(proc, process, |connection| {
+        if connection.is_open {
+            ports.push(connection.local.port());
+        }
+    })?;
+    Ok(ports)
+}
+
+/// A connection to a port on which a server listens. IPv4 addresses are never mapped to IPv6.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct InboundConnection {
+    /// Address of the server.
+    pub local: SocketAddr,
+    /// Address of the client.
+    pub remote: SocketAddr,
+    /// The server has not closed its side.
+    pub is_open: bool,
+}
+
+/// Calls `visit` for each inbound connection in the network namespace of a process. `proc` is the
+/// host's procfs.
+///
+/// # Errors
+///
+/// Fails if the socket table cannot be read, for example because the process has exited.
+pub fn each_inbound(
+    proc: &Path,
+    process: u32,
+    mut visit: impl FnMut(InboundConnection),
+) -> io::Result<()> {
+    // Each table lists its listeners first.
     let mut listening_ports = BTreeSet::new();
     each_socket(proc, &process.to_string(), |socket| {
         if socket.state == LISTEN {
             listening_ports.insert(socket.local_port);
-        } else if socket.is_open() {
-            connected_ports.push(socket.local_port);
+        } else if socket.state != TIME_WAIT
+            && listening_ports.contains(&socket.local_port)
+            && let Some(local) = parse_address(socket.local_address)
+            && let Some(remote) = parse_address(socket.remote_address)
+        {
+            visit(InboundConnection {
+                local,
+                remote,
+                is_open: socket.is_open(),
+            });
         }
-    })?;
+    })
+}
 
-    connected_ports.retain(|port| listening_ports.contains(port));
-    Ok(connected_ports)
+/// Parses an address such as `0100007F:1F90`, whose words are in host byte order.
+fn parse_address(text: &str) -> Option<SocketAddr> {
+    let (words, port) = text.split_once(':')?;
+    let word = |index: usize| {
+        let digits = words.get(8 * index..8 * (index + 1))?;
+        u32::from_str_radix(digits, 16).ok().map(u32::to_ne_bytes)
+    };
+
+    let ip = if words.len() == 8 {
+        IpAddr::from(word(0)?)
+    } else {
+        let words = [word(0)?, word(1)?, word(2)?, word(3)?];
+        IpAddr::from(<[u8; 16]>::try_from(words.as_flattened()).ok()?)
+    };
+    let port = u16::from_str_radix(port, 16).ok()?;
+    Some(SocketAddr::new(ip.to_canonical(), port))
 }
 
 /// Counts the TCP sockets in the network namespace of a process, including listeners. This is much
@@ -104,6 +160,7 @@ fn read_table(file: File, mut visit: impl FnMut(SocketRow<'_>)) -> io::Result<()
 
 /// A line of `/proc/net/tcp`.
 struct SocketRow<'a> {
+    local_address: &'a str,
     local_port: u16,
     remote_address: &'a str,
     state: &'a str,
@@ -113,11 +170,13 @@ impl<'a> SocketRow<'a> {
     /// Parses a line such as `0: 0100007F:1F90 00000000:0000 0A …`.
     fn parse(line: &'a str) -> Option<Self> {
         let mut columns = line.split_whitespace().skip(1);
-        let (_, port) = columns.next()?.rsplit_once(':')?;
+        let local_address = columns.next()?;
+        let (_, port) = local_address.rsplit_once(':')?;
         let remote_address = columns.next()?;
         let state = columns.next()?;
 
         Some(Self {
+            local_address,
             local_port: u16::from_str_radix(port, 16).ok()?,
             remote_address,
             state,
@@ -177,6 +236,19 @@ mod tests {
             2,
         );
         check(&[server, "0200000A:1F90 0300000A:D431 06"], 0);
+    }
+
+    #[test]
+    #[cfg(target_endian = "little")]
+    fn parses_addresses_of_both_families() {
+        for (text, expected) in [
+            ("0200000A:1F90", "10.0.0.2:8080"),
+            ("0000000000000000FFFF00000200000A:1F90", "10.0.0.2:8080"),
+            ("000000FD000000000000000007000000:0050", "[fd00::7]:80"),
+        ] {
+            assert_eq!(parse_address(text), Some(expected.parse().unwrap()));
+        }
+        assert_eq!(parse_address("local_address"), None);
     }
 
     #[test]

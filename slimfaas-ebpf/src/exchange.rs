@@ -63,7 +63,8 @@ impl ExchangePhase {
     pub const ANSWERED: Self = Self(6);
     /// The data has no known end.
     pub const STREAM: Self = Self(7);
-    /// An ingress controller speaks TLS or HTTP/2, which hide the bounds of requests.
+    /// Only the time of the last data counts: an ingress controller speaks TLS or HTTP/2, which
+    /// hide the bounds of requests, or a client has closed its side of a WebSocket.
     pub const OPAQUE: Self = Self(8);
 }
 
@@ -158,6 +159,18 @@ impl HttpExchange {
         } else {
             ClientData::Use
         }
+    }
+
+    /// Follows the end of the client's data, and returns whether that ends the exchange. The client
+    /// of a request may still await its response, but that of a WebSocket has left.
+    #[inline(always)]
+    pub fn receive_end(&mut self) -> bool {
+        let is_upgraded =
+            self.phase == ExchangePhase::STREAM && self.flags.has(ResponseFlags::UPGRADED);
+        if is_upgraded {
+            self.phase = ExchangePhase::OPAQUE;
+        }
+        is_upgraded
     }
 
     /// Returns whether a [`ClientData::Use`] that begins with `start` is a POST request.

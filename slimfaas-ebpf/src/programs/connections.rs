@@ -110,6 +110,19 @@ pub(super) fn end_counting(state: &mut CountedSocket) {
     count(state, -1);
 }
 
+/// Ends the use of a WebSocket whose client has closed its side. Some servers never close theirs.
+#[inline(always)]
+pub(super) fn closed_by_client(socket: *mut bpf_sock) {
+    let Some(state) = maps::counted_socket(socket) else {
+        return;
+    };
+    // SAFETY: the storage lives as long as the socket, which is locked.
+    let state = unsafe { &mut *state };
+    if state.exchange.receive_end() {
+        update_use(state);
+    }
+}
+
 /// Stops counting a connection, however it has ended.
 #[inline(always)]
 pub(super) fn closed(socket: *mut bpf_sock, has_data: bool) {

@@ -7,7 +7,7 @@ use aya_ebpf::bindings::{
     BPF_SOCK_OPS_ACTIVE_ESTABLISHED_CB, BPF_SOCK_OPS_HDR_OPT_LEN_CB,
     BPF_SOCK_OPS_PASSIVE_ESTABLISHED_CB, BPF_SOCK_OPS_STATE_CB, BPF_SOCK_OPS_STATE_CB_FLAG,
     BPF_SOCK_OPS_TCP_CONNECT_CB, BPF_SOCK_OPS_WRITE_HDR_OPT_CB, BPF_SOCK_OPS_WRITE_HDR_OPT_CB_FLAG,
-    BPF_TCP_CLOSE, bpf_sock, bpf_sock_ops,
+    BPF_TCP_CLOSE, BPF_TCP_CLOSE_WAIT, bpf_sock, bpf_sock_ops,
 };
 use aya_ebpf::helpers::generated::{
     bpf_load_hdr_opt, bpf_reserve_hdr_opt, bpf_sock_ops_cb_flags_set, bpf_store_hdr_opt,
@@ -49,6 +49,11 @@ pub(crate) fn tag_sock_ops(context: SockOpsContext) -> u32 {
                 // SAFETY: the kernel gives the context, and allows these fields to be read.
                 let has_data = unsafe { (*ops).data_segs_in | (*ops).data_segs_out } != 0;
                 connections::closed(socket, has_data);
+            }
+        }
+        BPF_SOCK_OPS_STATE_CB if context.arg(1) == BPF_TCP_CLOSE_WAIT => {
+            if let Some(socket) = socket(ops) {
+                connections::closed_by_client(socket);
             }
         }
         _ => {}

@@ -7,7 +7,7 @@
 )]
 
 use std::io::{self, BufRead, Read, Write};
-use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
+use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::os::fd::AsRawFd;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -97,6 +97,10 @@ impl Actor {
             ["peer"] => Ok(self.last_opened()?.peer_addr()?.to_string()),
             ["exchange"] => self.exchange(),
             ["write", hex] => write_hex(self.last_opened()?, hex),
+            ["shut-down"] => {
+                self.last_opened()?.shutdown(Shutdown::Write)?;
+                Ok("shut down".to_owned())
+            }
 
             // Clients with short-lived connections.
             ["syn", address, millis] => connect_once(address.parse()?, parse_millis(millis)?),

@@ -328,3 +328,26 @@ fn a_restarted_agent_takes_no_counted_connection_for_an_older_one() {
         Ok(())
     });
 }
+
+#[test]
+fn a_websocket_that_its_client_has_closed_is_no_use_but_an_unanswered_request_is() {
+    with_fixture("a_closed_websocket", |fixture| {
+        let node = CountingNode::new(fixture)?;
+        let mut socket = Conversation::new(&node, "shop/orders", "edge/envoy")?;
+        let mut request = Conversation::new(&node, "shop/orders", "tools/curl")?;
+        let _agent = node.setup.start_agent_with(&[])?;
+        request.open("0.0.0.0:8081")?;
+        request.ask(VISIT)?;
+        socket.open(POD)?;
+        socket.ask(VISIT)?;
+        socket.answer(UPGRADED)?;
+        node.wait_report("both are use", |report| report.open == 2)?;
+
+        request.client.send("shut-down")?;
+        socket.client.send("shut-down")?;
+
+        node.wait_report("only the request is use", |report| {
+            (report.open, report.passive) == (1, 1) && report.callers == ["tools/curl"]
+        })
+    });
+}

@@ -9,7 +9,7 @@ use aya_ebpf::macros::cgroup_sock_addr;
 use aya_ebpf::programs::SockAddrContext;
 use slimfaas_ebpf::contract::{ANONYMOUS_PRIORITY, Destination, Identity, SourceAddress};
 use slimfaas_ebpf::policy;
-use slimfaas_ebpf::tag::TagCheck;
+use slimfaas_ebpf::tag::{self, TagCheck};
 
 use super::{cgroup, maps};
 
@@ -20,7 +20,9 @@ const IPPROTO_TCP: u32 = 6;
 #[cgroup_sock_addr(connect4)]
 pub(crate) fn tag_connect4(context: SockAddrContext) -> i32 {
     let call = context.sock_addr;
-    let Some(identity) = remember_identity(call) else {
+    // SAFETY: the kernel gives the context, and allows this field to be read.
+    let last_word = unsafe { read_volatile(&raw const (*call).user_ip4) };
+    let Some(identity) = remember_identity(call, last_word) else {
         return PROCEED;
     };
 
@@ -36,7 +38,9 @@ pub(crate) fn tag_connect4(context: SockAddrContext) -> i32 {
 #[cgroup_sock_addr(connect6)]
 pub(crate) fn tag_connect6(context: SockAddrContext) -> i32 {
     let call = context.sock_addr;
-    let Some(identity) = remember_identity(call) else {
+    // SAFETY: the kernel gives the context, and allows this field to be read.
+    let last_word = unsafe { read_volatile(&raw const (*call).user_ip6[3]) };
+    let Some(identity) = remember_identity(call, last_word) else {
         return PROCEED;
     };
 
@@ -60,8 +64,11 @@ pub(crate) fn tag_connect6(context: SockAddrContext) -> i32 {
 }
 
 /// Returns the identity of the process, or `None` if it does not open a TCP connection.
+///
+/// `destination` is the last word of the address that the process has named. A network plugin such
+/// as Cilium replaces that of a Service in a later program of this hook.
 #[inline(always)]
-fn remember_identity(call: *mut bpf_sock_addr) -> Option<Identity> {
+fn remember_identity(call: *mut bpf_sock_addr, destination: u32) -> Option<Identity> {
     // SAFETY: the kernel gives the context, and allows these fields to be read.
     let (kind, protocol, socket) =
         unsafe { ((*call).type_, (*call).protocol, (*call).__bindgen_anon_1.sk) };
@@ -75,7 +82,7 @@ fn remember_identity(call: *mut bpf_sock_addr) -> Option<Identity> {
     let identity = if is_anonymous {
         Identity::NONE
     } else {
-        process
+        tag::on_wire(process, destination)
     };
 
     // Unidentified processes need no storage, unless they use a socket with an identity.

@@ -134,8 +134,7 @@ fn write_tag(ops: *mut bpf_sock_ops) {
     // The initial sequence number, also for a retransmitted SYN.
     // SAFETY: the kernel gives the context, and allows this field to be read.
     let isn = unsafe { (*ops).snd_una };
-    let wire_identity = tag::on_wire(identity, last_word_of_remote_address(ops));
-    let Some(option) = tag::option_for(wire_identity, isn, keys) else {
+    let Some(option) = tag::option_for(identity, isn, keys) else {
         return;
     };
 
@@ -148,21 +147,6 @@ fn write_tag(ops: *mut bpf_sock_ops) {
         Counter::TagRefused
     };
     maps::count(counter);
-}
-
-#[inline(always)]
-fn last_word_of_remote_address(ops: *mut bpf_sock_ops) -> u32 {
-    // SAFETY: the kernel gives the context, and allows these fields to be read.
-    unsafe {
-        // Both are read, since the verifier rejects a read at a computed offset of the context.
-        let ipv4 = ptr::read_volatile(&raw const (*ops).remote_ip4);
-        let ipv6 = ptr::read_volatile(&raw const (*ops).remote_ip6[3]);
-        if (*ops).family == AF_INET6 {
-            ipv6
-        } else {
-            ipv4
-        }
-    }
 }
 
 /// Counts an accepted connection if its pod is counted, and asks for its changes of state.

@@ -22,7 +22,7 @@ const GATEWAY: &str = "127.0.0.1:20017";
 /// A node with a pod of the public function `shop/orders`, and the gateway that serves it.
 pub(super) struct CountingNode {
     pub(super) setup: AgentSetup,
-    network: Network,
+    pub(super) network: Network,
     gateway: FakeGateway,
 }
 

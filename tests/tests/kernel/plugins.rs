@@ -12,6 +12,7 @@ use slimfaas_tests::http1;
 
 use super::actor::Actor;
 use super::agent::{reaches, wait};
+use super::connections::{CountingNode, POD};
 use super::fixture::{SHOP, id, with_fixture};
 use super::layouts::{KindNode, PORT};
 use super::lifetime::Bpffs;
@@ -93,6 +94,29 @@ fn a_translating_plugin_and_the_guard_both_work() {
         let mut unknown = node.unknown_pod("unknown")?.actor(&network)?;
         assert_eq!(unknown.send("connect 127.0.0.1:80")?, "ignored");
         Ok(())
+    });
+}
+
+#[test]
+fn a_nodes_call_counts_if_a_plugin_translates_its_service() {
+    with_fixture("a_nodes_call_counts", |fixture| {
+        let node = CountingNode::new(fixture)?;
+        let root = &node.setup.node;
+        plugin(root, &["attach", ALLOW_MULTI, "80", "8080", "127.0.0.2"])?;
+        let mut server = node.start("shop/orders")?;
+        server.send(&format!("listen-plainly {POD}"))?;
+        let services = root.join("system.slice");
+        fs::create_dir(&services)?;
+        let mut process = Actor::start(&node.network.name, &services)?;
+        let _agent = node.setup.start_agent_with(&[])?;
+
+        for address in ["127.96.0.1:80", POD] {
+            ensure!(process.send(&format!("connect {address}"))? == "connected");
+        }
+
+        node.wait_report("the call counts, and the probe does not", |report| {
+            (report.open, report.passive) == (1, 1)
+        })
     });
 }
 

@@ -14,6 +14,7 @@ mod kernel {
     mod network;
 
     mod churn;
+    mod commands;
     mod connections;
     mod forged;
     mod freezing;

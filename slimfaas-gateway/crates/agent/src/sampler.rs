@@ -308,6 +308,11 @@ impl UseSampler {
         threads: &mut Tally<Arc<str>, usize>,
         now: Duration,
     ) -> PodWork {
+        // A debug container can outlive its user's session, so it does not count as use.
+        if pod.access.as_ref().is_some_and(|access| access.is_debugged) {
+            return PodWork::Busy(WorkKind::Process);
+        }
+
         // A daemon that a hook has started would delay every stop.
         if let Some(access) = &pod.access
             && !access.has_start_hook

@@ -157,7 +157,7 @@ pub enum PodWork {
 pub enum WorkKind {
     /// The pod uses more than [`BUSY_CPUS`].
     Cpu,
-    /// A process that descends from `kubectl exec` is running.
+    /// A process that descends from `kubectl exec`, or a container of `kubectl debug`, is running.
     Process,
 }
 

@@ -118,6 +118,8 @@ pub(crate) struct PodAccess {
     pub(crate) probe_timeout: Duration,
     /// A container has a `postStart` command, which the kernel cannot tell from `kubectl exec`.
     pub(crate) has_start_hook: bool,
+    /// An ephemeral container, as of `kubectl debug`, is running.
+    pub(crate) is_debugged: bool,
     /// Ports that every caller may connect to.
     pub(crate) open_ports: Vec<u16>,
     /// Ports that serve metrics.
@@ -155,6 +157,7 @@ impl PodAccess {
             run_mode: function.run_mode,
             probe_timeout: local.probe_timeout,
             has_start_hook: local.has_start_hook,
+            is_debugged: local.is_debugged,
             open_ports: open_ports.collect(),
             scrape_ports: local.scrape_ports.clone(),
             // The call ports depend on the Services, so `PlannedPod::replan` sets them.
@@ -329,6 +332,7 @@ pub(super) struct PlannedPod {
     is_sandboxed: bool,
     probe_timeout: Duration,
     has_start_hook: bool,
+    is_debugged: bool,
     scrape_ports: Vec<u16>,
     /// The details for the freezer, in case the pod opts in.
     freezable: Option<Freezable>,
@@ -358,6 +362,7 @@ impl WatchedPod {
             is_sandboxed: is_sandboxed(pod_spec),
             probe_timeout: exec_probe_timeout(pod_spec),
             has_start_hook: has_start_hook(pod_spec),
+            is_debugged: is_debugged(object),
             scrape_ports: scrape_ports(object, &facts.ports),
             freezable: freezable(object),
         })))
@@ -510,6 +515,14 @@ fn has_start_hook(spec: &PodSpec) -> bool {
         .chain(&spec.containers)
         .filter_map(|container| container.lifecycle.as_ref()?.post_start.as_ref())
         .any(|hook| hook.exec.is_some())
+}
+
+fn is_debugged(object: &PodObject) -> bool {
+    let statuses = object.status.iter();
+    statuses
+        .flat_map(|status| status.ephemeral_container_statuses.iter().flatten())
+        .filter_map(|container| container.state.as_ref())
+        .any(|state| state.running.is_some())
 }
 
 /// Returns at most one port more than the limit, which shows that the limit is exceeded.

@@ -39,7 +39,7 @@ fn clause(reason: &Reason, spec: &FunctionSpec, it: &str) -> String {
         Reason::ScheduledOff => format!("{it} is off by its schedule"),
         Reason::Working(WorkKind::Cpu) => format!("{it} needs more than {BUSY_CPUS} CPU"),
         Reason::Working(WorkKind::Process) => {
-            format!("{it} runs a process that `kubectl exec` has left behind")
+            format!("{it} runs a process that `kubectl exec` or `kubectl debug` has left behind")
         }
         Reason::FinishingCalls => format!("{it} still runs queued calls"),
         Reason::DependentWaiting(other) => format!("{other} depends on {it} and is in use"),

@@ -1,9 +1,15 @@
 //! The agent reports the commands that people run in pods.
 
-use anyhow::Result;
+use std::path::Path;
+use std::process::{Child, Command};
+
+use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 use slimfaas_model::agent::{PodWork, WorkKind};
+use slimfaas_platform::clock;
+use slimfaas_tests::report;
 
+use super::agent::wait;
 use super::connections::CountingNode;
 use super::fixture::with_fixture;
 
@@ -22,6 +28,82 @@ fn container_status(name: &str, state: &Value) -> Value {
 
 fn wait_work(node: &CountingNode, what: &str, expected: PodWork) -> Result<()> {
     node.wait_report(what, |report| report.work == expected)
+}
+
+/// A container with a PID namespace of its own. Dropping it ends all its processes.
+struct Container<'a> {
+    cgroup: &'a Path,
+    runtime: Child,
+}
+
+impl<'a> Container<'a> {
+    /// Joins the cgroup in `$0`, and then executes `$1`.
+    const ENTER: &'static str = r#"echo 0 > "$0/cgroup.procs" && exec sh -c "$1""#;
+
+    fn start(cgroup: &'a Path) -> Result<Self> {
+        let runtime = Command::new("unshare")
+            .args(["--pid", "--kill-child", "sh", "-c", Self::ENTER])
+            .arg(cgroup)
+            .arg("exec sleep 600")
+            .spawn()?;
+        let container = Self { cgroup, runtime };
+
+        wait("the container starts", || {
+            Ok(!std::fs::read(cgroup.join("cgroup.procs"))?.is_empty())
+        })?;
+        Ok(container)
+    }
+
+    /// Runs a command, as a runtime does for `kubectl exec` and for hooks.
+    fn exec(&self, script: &str) -> Result<()> {
+        let namespace = format!("--pid=/proc/{}/ns/pid_for_children", self.runtime.id());
+        let status = Command::new("nsenter")
+            .args([&namespace, "sh", "-c", Self::ENTER])
+            .arg(self.cgroup)
+            .arg(script)
+            .status()?;
+        ensure!(status.success(), "{script}: {status}");
+        Ok(())
+    }
+}
+
+impl Drop for Container<'_> {
+    fn drop(&mut self) {
+        // The process may have exited already.
+        let _ended = self.runtime.kill();
+        let _reaped = self.runtime.wait();
+    }
+}
+
+#[test]
+fn a_process_that_is_left_behind_is_work_unless_it_began_with_a_start_hook() {
+    with_fixture("left_beside_a_hook", |fixture| {
+        if !Path::new("/sys/kernel/btf/vmlinux").try_exists()? {
+            report::line(format_args!("not tried, since this kernel has no BTF"));
+            return Ok(());
+        }
+
+        let node = CountingNode::new(fixture)?;
+        let put_pod = |started_at: &str| {
+            node.put_pod("shop/orders", |pod| {
+                make_ready(pod);
+                pod["spec"]["containers"][0]["lifecycle"] =
+                    json!({"postStart": {"exec": {"command": ["daemon"]}}});
+                let state = json!({"running": {"startedAt": started_at}});
+                pod["status"]["containerStatuses"] = json!([container_status("c", &state)]);
+            })
+        };
+        let cgroup = put_pod("2020-01-01T00:00:00Z")?;
+        let container = Container::start(&cgroup)?;
+        let _agent = node.setup.start_agent_with(&[])?;
+
+        let executed_at = clock::utc().to_rfc3339();
+        container.exec("sleep 600 &")?;
+        wait_work(&node, "the process is work", HAS_PROCESS)?;
+
+        put_pod(&executed_at)?;
+        wait_work(&node, "the process is the hook's", PodWork::Idle)
+    });
 }
 
 #[test]

@@ -9,6 +9,8 @@ use crate::observed::CgroupId;
 
 /// Time that a runtime may take to end a probe after its timeout.
 const KILL_DELAY: Duration = Duration::from_secs(2);
+/// Time after the start of a container within which a kubelet starts its `postStart` command.
+const HOOK_DELAY: Duration = Duration::from_secs(30);
 
 /// Returns whether a command is young enough to be a probe with this `timeout`.
 pub(crate) fn may_be_probe(started_at: Duration, timeout: Duration, now: Duration) -> bool {
@@ -35,6 +37,17 @@ impl ContainerCommands {
         self.0
             .iter()
             .any(|started_at| !may_be_probe(*started_at, timeout, now))
+    }
+
+    /// Removes the commands that may be the hooks of containers with these `starts`. Those and
+    /// `booted_at` are Unix times.
+    pub(crate) fn remove_hooks(&mut self, starts: &[Duration], booted_at: Duration) {
+        self.0.retain(|started_at| {
+            let command = booted_at + *started_at;
+            starts
+                .iter()
+                .all(|start| start.abs_diff(command) > HOOK_DELAY)
+        });
     }
 
     /// Returns whether the container has used up its pod's share of the kernel's map.

@@ -285,16 +285,26 @@ impl UseSampler {
         reading: &mut CallerCounts,
     ) -> Result<(), KernelError> {
         let exceeded = &mut self.exceeded;
-        self.commands
-            .read(&kernel.running, observed, pods, exceeded)?;
+        self.commands.read(
+            &kernel.running,
+            StartHooks::Included,
+            observed,
+            pods,
+            exceeded,
+        )?;
         for cgroup in &self.commands.pods {
             let callers = reading.entry(*cgroup).or_default();
             callers.entry(CallerKey::Command).or_default().open += 1;
         }
 
         if self.descendants.read_at + cpu::WINDOW <= kernel::now() {
-            self.descendants
-                .read(&kernel.descendants, observed, pods, exceeded)?;
+            self.descendants.read(
+                &kernel.descendants,
+                StartHooks::Excluded,
+                observed,
+                pods,
+                exceeded,
+            )?;
         }
         Ok(())
     }
@@ -309,15 +319,8 @@ impl UseSampler {
         now: Duration,
     ) -> PodWork {
         // A debug container can outlive its user's session, so it does not count as use.
-        if pod.access.as_ref().is_some_and(|access| access.is_debugged) {
-            return PodWork::Busy(WorkKind::Process);
-        }
-
-        // A daemon that a hook has started would delay every stop.
-        if let Some(access) = &pod.access
-            && !access.has_start_hook
-            && self.descendants.pods.contains(&cgroup.id)
-        {
+        let is_debugged = pod.access.as_ref().is_some_and(|access| access.is_debugged);
+        if is_debugged || self.descendants.pods.contains(&cgroup.id) {
             return PodWork::Busy(WorkKind::Process);
         }
 
@@ -362,6 +365,14 @@ impl UseSampler {
     }
 }
 
+/// Whether the processes of `postStart` commands count.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum StartHooks {
+    Included,
+    /// A daemon that a hook has left behind would delay every stop.
+    Excluded,
+}
+
 /// The last reading of a [`CommandMap`].
 #[derive(Default)]
 struct CommandReading {
@@ -377,6 +388,7 @@ impl CommandReading {
     fn read(
         &mut self,
         map: &CommandMap,
+        hooks: StartHooks,
         observed: &ObservedState,
         pods: &LocalPods<'_>,
         exceeded: &mut ExceededLimits,
@@ -388,8 +400,9 @@ impl CommandReading {
         self.container_pods
             .retain(|container, _| containers.contains_key(container));
 
+        let booted_at = Duration::from_millis(clock::unix_millis()).saturating_sub(now);
         self.pods.clear();
-        for (container, commands) in containers {
+        for (container, mut commands) in containers {
             let entry = self.container_pods.entry(container);
             let cgroup = *entry.or_insert_with(|| find_pod(observed, container));
             let Some((cgroup, pod)) = cgroup.and_then(|id| pods.get_key_value(&id)) else {
@@ -399,9 +412,11 @@ impl CommandReading {
             if commands.fills_share() {
                 exceeded.insert(AgentLimit::Commands, Arc::clone(&pod.owner.namespace));
             }
-            if let Some(access) = &pod.access
-                && commands.outlasts_probe(access.probe_timeout, now)
-            {
+            let Some(access) = &pod.access else { continue };
+            if hooks == StartHooks::Excluded {
+                commands.remove_hooks(&access.hook_starts, booted_at);
+            }
+            if commands.outlasts_probe(access.probe_timeout, now) {
                 self.pods.push(*cgroup);
             }
         }

@@ -1,7 +1,7 @@
 //! Reduces a Pod object to what the node agent needs. Any tenant can write one, so all parts are
 //! bounded. Pure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -116,8 +116,9 @@ pub(crate) struct PodAccess {
     pub(crate) run_mode: RunMode,
     /// The longest timeout of the pod's exec probes.
     pub(crate) probe_timeout: Duration,
-    /// A container has a `postStart` command, which the kernel cannot tell from `kubectl exec`.
-    pub(crate) has_start_hook: bool,
+    /// Start of each running container with a `postStart` command, as Unix time. Only that time
+    /// tells the command from `kubectl exec`.
+    pub(crate) hook_starts: Vec<Duration>,
     /// An ephemeral container, as of `kubectl debug`, is running.
     pub(crate) is_debugged: bool,
     /// Ports that every caller may connect to.
@@ -156,7 +157,7 @@ impl PodAccess {
             monitors: function.web.monitors.clone(),
             run_mode: function.run_mode,
             probe_timeout: local.probe_timeout,
-            has_start_hook: local.has_start_hook,
+            hook_starts: local.hook_starts.clone(),
             is_debugged: local.is_debugged,
             open_ports: open_ports.collect(),
             scrape_ports: local.scrape_ports.clone(),
@@ -331,7 +332,7 @@ pub(super) struct PlannedPod {
     own_annotations: BTreeMap<String, String>,
     is_sandboxed: bool,
     probe_timeout: Duration,
-    has_start_hook: bool,
+    hook_starts: Vec<Duration>,
     is_debugged: bool,
     scrape_ports: Vec<u16>,
     /// The details for the freezer, in case the pod opts in.
@@ -361,7 +362,7 @@ impl WatchedPod {
             own_annotations: annotations::relevant(object.annotations()),
             is_sandboxed: is_sandboxed(pod_spec),
             probe_timeout: exec_probe_timeout(pod_spec),
-            has_start_hook: has_start_hook(pod_spec),
+            hook_starts: hook_starts(object, pod_spec),
             is_debugged: is_debugged(object),
             scrape_ports: scrape_ports(object, &facts.ports),
             freezable: freezable(object),
@@ -509,12 +510,40 @@ fn exec_probe_timeout(spec: &PodSpec) -> Duration {
     Duration::from_secs(seconds.max().unwrap_or(0).into())
 }
 
-fn has_start_hook(spec: &PodSpec) -> bool {
-    let sidecars = spec.init_containers.iter().flatten();
-    sidecars
+fn hook_starts(object: &PodObject, spec: &PodSpec) -> Vec<Duration> {
+    let Some(status) = &object.status else {
+        return Vec::new();
+    };
+
+    let mut hooked = BTreeSet::new();
+    for container in spec
+        .init_containers
+        .iter()
+        .flatten()
         .chain(&spec.containers)
-        .filter_map(|container| container.lifecycle.as_ref()?.post_start.as_ref())
-        .any(|hook| hook.exec.is_some())
+    {
+        let lifecycle = container.lifecycle.as_ref();
+        let hook = lifecycle.and_then(|lifecycle| lifecycle.post_start.as_ref());
+        if hook.is_some_and(|hook| hook.exec.is_some()) {
+            hooked.insert(&container.name);
+        }
+    }
+
+    let sidecars = status.init_container_statuses.iter().flatten();
+    sidecars
+        .chain(status.container_statuses.iter().flatten())
+        .filter(|container| hooked.contains(&container.name))
+        .filter_map(|container| {
+            container
+                .state
+                .as_ref()?
+                .running
+                .as_ref()?
+                .started_at
+                .as_ref()
+        })
+        .map(|time| Duration::from_secs(time.0.as_second().unsigned_abs()))
+        .collect()
 }
 
 fn is_debugged(object: &PodObject) -> bool {

@@ -9,6 +9,7 @@ use slimfaas_model::agent::{PodWork, WorkKind};
 use slimfaas_platform::clock;
 use slimfaas_tests::report;
 
+use super::actor::Actor;
 use super::agent::wait;
 use super::connections::CountingNode;
 use super::fixture::with_fixture;
@@ -124,5 +125,29 @@ fn a_debug_container_is_work_while_it_runs() {
 
         debug(json!({"terminated": {"exitCode": 0}}))?;
         wait_work(&node, "the container has ended", PodWork::Idle)
+    });
+}
+
+#[test]
+fn a_command_is_use_in_a_pod_that_shares_its_process_namespace() {
+    with_fixture("a_shared_process_namespace", |fixture| {
+        let node = CountingNode::new(fixture)?;
+        let cgroup = node.put_pod("shop/orders", |pod| {
+            make_ready(pod);
+            pod["spec"]["shareProcessNamespace"] = true.into();
+        })?;
+        let _main = Actor::start(&node.network.name, &cgroup)?;
+        let _agent = node.setup.start_agent_with(&[])?;
+        node.wait_report("the main process is no command", |report| {
+            (report.work, report.version) == (PodWork::Idle, 0)
+        })?;
+
+        let command = Actor::start(&node.network.name, &cgroup)?;
+        node.wait_report("the command is use", |report| {
+            report.open == 1 && report.callers == ["kubectl exec"]
+        })?;
+
+        drop(command);
+        node.wait_report("the command has ended", |report| report.open == 0)
     });
 }

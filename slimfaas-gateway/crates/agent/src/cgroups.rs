@@ -10,7 +10,7 @@ use std::{fs, io};
 
 use super::cpu::{CpuReading, ThreadTimes};
 use super::observed::{CgroupId, FoundCgroups, PodCgroup};
-use super::probes::{PodProcesses, ProcessStat};
+use super::probes::{self, PodProcesses, ProcessStat};
 
 /// The depth of the search for `kubepods`: it is at the first level, or deeper if the node is a
 /// container or the kubelet has a cgroup root of its own.
@@ -90,11 +90,7 @@ pub(crate) fn exclude_probes(
     procfs: &Path,
     probe_timeout: Duration,
 ) {
-    // Processes may have been forked since the threads were listed.
-    let count_max = 2 * reading.threads.len();
-    let containers: Option<Vec<_>> = subdirectories(pod)
-        .map(|container| read_processes(&container.path, procfs, count_max))
-        .collect();
+    let containers = read_containers(reading, pod, procfs);
     let (Some(containers), Some(uptime)) = (containers, read_uptime(procfs)) else {
         return;
     };
@@ -110,6 +106,33 @@ pub(crate) fn exclude_probes(
             }
         }
     }
+}
+
+/// Returns whether a pod runs a command of `kubectl exec`, if all its processes can be read.
+/// `reading` must have all its threads.
+pub(crate) fn has_command(
+    reading: &CpuReading,
+    pod: &Path,
+    procfs: &Path,
+    probe_timeout: Duration,
+) -> bool {
+    let containers = read_containers(reading, pod, procfs);
+    let (Some(containers), Some(uptime)) = (containers, read_uptime(procfs)) else {
+        return false;
+    };
+    probes::has_command(&containers, probe_timeout, uptime)
+}
+
+fn read_containers(
+    reading: &CpuReading,
+    pod: &Path,
+    procfs: &Path,
+) -> Option<Vec<Vec<ProcessStat>>> {
+    // Processes may have been forked since the threads were listed.
+    let count_max = 2 * reading.threads.len();
+    subdirectories(pod)
+        .map(|container| read_processes(&container.path, procfs, count_max))
+        .collect()
 }
 
 fn read_uptime(procfs: &Path) -> Option<Duration> {

@@ -277,7 +277,7 @@ fn verify(programs: Option<&Path>, freezing: bool) -> anyhow::Result<String> {
         );
     }
     if let Err(error) = commands {
-        table += &format!("kubectl exec will not keep pods awake: {error}\n");
+        table += &format!("processes left by kubectl exec will not keep pods awake: {error}\n");
     }
     Ok(table)
 }

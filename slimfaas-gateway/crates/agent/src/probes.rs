@@ -105,6 +105,25 @@ impl PodProcesses {
     }
 }
 
+/// Returns whether the runtime runs a command in one of a pod's `containers` that is too old for a
+/// probe. Only the main process of a container, and commands, have a parent outside of the pod.
+pub(crate) fn has_command(
+    containers: &[Vec<ProcessStat>],
+    probe_timeout: Duration,
+    uptime: Duration,
+) -> bool {
+    let processes = containers.iter().flatten();
+    let ids: BTreeSet<u32> = processes.map(|process| process.id).collect();
+
+    containers.iter().any(|container| {
+        let started_by_runtime = container
+            .iter()
+            .filter(|process| !ids.contains(&process.parent))
+            .filter(|process| !may_be_probe(process.started_at, probe_timeout, uptime));
+        started_by_runtime.count() > 1
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -158,6 +177,27 @@ mod tests {
             &[vec![process(9, SHIM, 501)], vec![main, process(12, 9, 1)]],
             &[],
         );
+    }
+
+    #[test]
+    fn a_command_is_an_old_child_of_the_runtime_beside_the_main_process() {
+        let pause = vec![process(9, SHIM, 501)];
+        let main = process(10, SHIM, 500);
+
+        for (case, other, expected) in [
+            ("a worker", process(11, 10, 500), false),
+            (
+                "a daemon that pause has adopted",
+                process(11, 9, 400),
+                false,
+            ),
+            ("a probe", process(11, SHIM, 12), false),
+            ("a command", process(11, SHIM, 13), true),
+        ] {
+            let containers = [pause.clone(), vec![other, main]];
+            let found = has_command(&containers, Duration::from_secs(10), UPTIME);
+            assert_eq!(found, expected, "{case}");
+        }
     }
 
     #[test]

@@ -783,7 +783,10 @@ impl Agent {
         self.update_redirects()?;
 
         if let Err(error) = self.kernel.watch_commands() {
-            tracing::warn!(%error, "failed to watch commands; kubectl exec keeps no pod awake");
+            tracing::warn!(
+                %error,
+                "failed to watch commands; processes that kubectl exec leaves behind delay no stop"
+            );
         }
         self.kernel.attach(&self.attach_points())?;
         tracing::info!(pinned = self.pins.is_some(), "enforcing identity");

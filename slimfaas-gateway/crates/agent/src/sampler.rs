@@ -14,7 +14,7 @@ use slimfaas_model::share::Tally;
 use slimfaas_model::time::duration::millis;
 use slimfaas_platform::clock;
 
-use crate::api_server::objects::NodePod;
+use crate::api_server::objects::{NodePod, PidNamespace, PodAccess};
 use crate::commands::ContainerCommands;
 use crate::connections::{self, CallerCounts, CallerKey, CallerUses, CallingWorkload, PodCallers};
 use crate::cpu::{self, CpuMeter};
@@ -39,6 +39,10 @@ pub(crate) struct UseSampler {
     older: OlderConnections,
     commands: CommandReading,
     descendants: CommandReading,
+    /// The kernel records the commands in containers.
+    has_command_programs: bool,
+    /// The pods in which the last list of processes had a command that the kernel does not record.
+    listed_commands: BTreeSet<CgroupId>,
     cpu_meters: BTreeMap<CgroupId, CpuMeter>,
     /// The end of each namespace's [`CROWDING_PAUSE`].
     unsampled_until: BTreeMap<Arc<str>, Duration>,
@@ -74,6 +78,8 @@ impl UseSampler {
         let existing: BTreeSet<_> = cgroups.map(|cgroup| cgroup.id).collect();
         self.cpu_meters
             .retain(|cgroup, _| followed.contains_key(cgroup));
+        self.listed_commands
+            .retain(|cgroup| followed.contains_key(cgroup));
 
         self.is_following = false;
         let counts = &kernel.connections;
@@ -122,7 +128,12 @@ impl UseSampler {
         self.older.update(reported_pods(observed), counts, now);
         let uncounted = self.add_older_connections(observed, policy, &mut reading);
         if let Some(commands) = &kernel.commands {
-            self.add_commands(commands, observed, &pods, &mut reading)?;
+            self.read_commands(commands, observed, &pods)?;
+        }
+        self.has_command_programs = kernel.commands.is_some();
+        for cgroup in self.commands.pods.iter().chain(&self.listed_commands) {
+            let callers = reading.entry(*cgroup).or_default();
+            callers.entry(CallerKey::Command).or_default().open += 1;
         }
         self.callers.update(
             reading,
@@ -275,14 +286,13 @@ impl UseSampler {
         added
     }
 
-    /// Adds a busy connection for each container in which a person runs a command, and finds the
-    /// processes that commands have left behind.
-    fn add_commands(
+    /// Finds the containers in which a person runs a command, and the processes that commands have
+    /// left behind.
+    fn read_commands(
         &mut self,
         kernel: &KernelCommands,
         observed: &ObservedState,
         pods: &LocalPods<'_>,
-        reading: &mut CallerCounts,
     ) -> Result<(), KernelError> {
         let exceeded = &mut self.exceeded;
         self.commands.read(
@@ -292,10 +302,6 @@ impl UseSampler {
             pods,
             exceeded,
         )?;
-        for cgroup in &self.commands.pods {
-            let callers = reading.entry(*cgroup).or_default();
-            callers.entry(CallerKey::Command).or_default().open += 1;
-        }
 
         if self.descendants.read_at + cpu::WINDOW <= kernel::now() {
             self.descendants.read(
@@ -320,9 +326,7 @@ impl UseSampler {
     ) -> PodWork {
         // A debug container can outlive its user's session, so it does not count as use.
         let is_debugged = pod.access.as_ref().is_some_and(|access| access.is_debugged);
-        if is_debugged || self.descendants.pods.contains(&cgroup.id) {
-            return PodWork::Busy(WorkKind::Process);
-        }
+        let has_process = is_debugged || self.descendants.pods.contains(&cgroup.id);
 
         // The pod's start is no work, but a job may fail its readiness probe later.
         let meter = self.cpu_meters.get(&cgroup.id);
@@ -331,24 +335,34 @@ impl UseSampler {
             self.read_cpu(pod, cgroup, threads_max, now);
         }
 
-        let Some(meter) = self.cpu_meters.get(&cgroup.id) else {
-            return PodWork::Unmeasured;
-        };
-        threads.add(Arc::clone(&pod.owner.namespace), meter.thread_count());
-        meter.work()
+        let meter = self.cpu_meters.get(&cgroup.id);
+        if let Some(meter) = meter {
+            threads.add(Arc::clone(&pod.owner.namespace), meter.thread_count());
+        }
+        if has_process {
+            return PodWork::Busy(WorkKind::Process);
+        }
+        meter.map_or(PodWork::Unmeasured, CpuMeter::work)
     }
 
     fn read_cpu(&mut self, pod: &NodePod, cgroup: &PodCgroup, threads_max: usize, now: Duration) {
         let procfs = Path::new("/proc");
+        self.listed_commands.remove(&cgroup.id);
         let Some(mut reading) = cgroups::read_cpu(&cgroup.path, procfs, threads_max) else {
             return;
         };
         if reading.threads.len() == threads_max {
             self.record(AgentLimit::Threads, pod);
-        } else if let Some(access) = &pod.access
-            && !access.probe_timeout.is_zero()
-        {
-            cgroups::exclude_probes(&mut reading, &cgroup.path, procfs, access.probe_timeout);
+        } else if let Some(access) = &pod.access {
+            let timeout = access.probe_timeout;
+            if self.needs_process_list(access)
+                && cgroups::has_command(&reading, &cgroup.path, procfs, timeout)
+            {
+                self.listed_commands.insert(cgroup.id);
+            }
+            if !timeout.is_zero() {
+                cgroups::exclude_probes(&mut reading, &cgroup.path, procfs, timeout);
+            }
         }
 
         match self.cpu_meters.entry(cgroup.id) {
@@ -356,6 +370,16 @@ impl UseSampler {
             Entry::Vacant(slot) => {
                 slot.insert(CpuMeter::new(reading, now));
             }
+        }
+    }
+
+    /// Returns whether the commands in a pod are found by listing its processes.
+    fn needs_process_list(&self, access: &PodAccess) -> bool {
+        match access.pid_namespace {
+            PidNamespace::Container => !self.has_command_programs,
+            PidNamespace::Pod => true,
+            // The runtime adopts the daemons of such a pod, which then look like commands.
+            PidNamespace::Node => false,
         }
     }
 

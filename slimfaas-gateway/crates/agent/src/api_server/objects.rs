@@ -12,7 +12,7 @@ use slimfaas_kube_objects::installation::{AGENT_NAME, Installation, declared_lab
 use slimfaas_kube_objects::namespaces::effective_labels;
 use slimfaas_kube_objects::services::slice::ServiceSlice;
 
-pub(crate) use super::pods::{NodePod, PodAccess};
+pub(crate) use super::pods::{NodePod, PidNamespace, PodAccess};
 use crate::limits::AgentLimit;
 
 /// One of the agent's watches.

@@ -119,6 +119,8 @@ pub(crate) struct PodAccess {
     /// Start of each running container with a `postStart` command, as Unix time. Only that time
     /// tells the command from `kubectl exec`.
     pub(crate) hook_starts: Vec<Duration>,
+    /// The owner of the PID namespace that the pod's processes run in.
+    pub(crate) pid_namespace: PidNamespace,
     /// An ephemeral container, as of `kubectl debug`, is running.
     pub(crate) is_debugged: bool,
     /// Ports that every caller may connect to.
@@ -129,6 +131,29 @@ pub(crate) struct PodAccess {
     pub(crate) call_ports: Vec<u16>,
     /// The limits that these rules were cut to.
     pub(crate) exceeded: Vec<AgentLimit>,
+}
+
+/// The owner of a container's PID namespace, whose first process adopts orphans.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum PidNamespace {
+    #[default]
+    Container,
+    /// The pod has `shareProcessNamespace`.
+    Pod,
+    /// The pod has `hostPID`.
+    Node,
+}
+
+impl PidNamespace {
+    fn of(spec: &PodSpec) -> Self {
+        if spec.host_pid == Some(true) {
+            Self::Node
+        } else if spec.share_process_namespace == Some(true) {
+            Self::Pod
+        } else {
+            Self::Container
+        }
+    }
 }
 
 impl PodAccess {
@@ -158,6 +183,7 @@ impl PodAccess {
             run_mode: function.run_mode,
             probe_timeout: local.probe_timeout,
             hook_starts: local.hook_starts.clone(),
+            pid_namespace: local.pid_namespace,
             is_debugged: local.is_debugged,
             open_ports: open_ports.collect(),
             scrape_ports: local.scrape_ports.clone(),
@@ -333,6 +359,7 @@ pub(super) struct PlannedPod {
     is_sandboxed: bool,
     probe_timeout: Duration,
     hook_starts: Vec<Duration>,
+    pid_namespace: PidNamespace,
     is_debugged: bool,
     scrape_ports: Vec<u16>,
     /// The details for the freezer, in case the pod opts in.
@@ -363,6 +390,7 @@ impl WatchedPod {
             is_sandboxed: is_sandboxed(pod_spec),
             probe_timeout: exec_probe_timeout(pod_spec),
             hook_starts: hook_starts(object, pod_spec),
+            pid_namespace: PidNamespace::of(pod_spec),
             is_debugged: is_debugged(object),
             scrape_ports: scrape_ports(object, &facts.ports),
             freezable: freezable(object),

@@ -46,12 +46,30 @@ pub(crate) fn has_container(pod: &Path, container: CgroupId) -> bool {
     })
 }
 
+/// Returns whether a cgroup in a pod is that of CRI-O's monitor. The monitor belongs to the runtime:
+/// it runs on the node's network, and is the parent of a container's main process.
+pub(crate) fn is_runtime_monitor(name: &str) -> bool {
+    name.contains("conmon")
+}
+
+/// Returns the cgroups of a pod's containers, including that of its sandbox.
+fn containers(pod: &Path) -> impl Iterator<Item = Subdirectory> {
+    subdirectories(pod).filter(|child| !is_runtime_monitor(&child.name))
+}
+
 /// Returns the lowest ID among the first threads of a pod, which is usually that of its sandbox.
 pub(crate) fn first_process(pod: &Path) -> Option<u32> {
     const EXAMINED_MAX: usize = 256;
 
     let mut ids = Vec::new();
-    list_threads(pod, CONTAINER_LEVELS, EXAMINED_MAX, &mut ids);
+    for container in containers(pod) {
+        list_threads(
+            &container.path,
+            CONTAINER_LEVELS - 1,
+            EXAMINED_MAX,
+            &mut ids,
+        );
+    }
     // A thread of another PID namespace is listed as 0.
     ids.into_iter().filter(|id| *id != 0).min()
 }
@@ -130,7 +148,7 @@ fn read_containers(
 ) -> Option<Vec<Vec<ProcessStat>>> {
     // Processes may have been forked since the threads were listed.
     let count_max = 2 * reading.threads.len();
-    subdirectories(pod)
+    containers(pod)
         .map(|container| read_processes(&container.path, procfs, count_max))
         .collect()
 }
@@ -451,6 +469,32 @@ mod tests {
 
         create(&container, "docker");
         assert_eq!(read(), (None, 2));
+    }
+
+    #[test]
+    fn the_monitor_of_cri_o_is_no_process_of_the_pod() {
+        let dir = tempfile::tempdir().unwrap();
+        let pod = create(dir.path(), "pod").path;
+        let procfs = create(dir.path(), "proc").path;
+        fs::write(pod.join("cpu.stat"), "usage_usec 70\n").unwrap();
+        fs::write(procfs.join("uptime"), "100.25 7.00\n").unwrap();
+
+        // The monitor 3 has started the program 4, and the runtime 2 the command 5.
+        for (name, ids) in [("crio-conmon-a.scope", "3\n"), ("crio-a.scope", "4\n5\n")] {
+            let cgroup = create(&pod, name).path;
+            fs::write(cgroup.join("cgroup.procs"), ids).unwrap();
+            fs::write(cgroup.join("cgroup.threads"), ids).unwrap();
+        }
+        for (id, parent) in [("3", 1), ("4", 3), ("5", 2)] {
+            let process = create(&procfs, id).path;
+            let stat = format!("{id} (sh) S {parent}{}", " 0".repeat(29));
+            fs::write(process.join("stat"), stat).unwrap();
+            fs::write(process.join("schedstat"), "30 9 2\n").unwrap();
+        }
+
+        let reading = read_cpu(&pod, &procfs, 9).unwrap();
+        assert_eq!(first_process(&pod), Some(4));
+        assert!(has_command(&reading, &pod, &procfs, Duration::ZERO));
     }
 
     #[test]

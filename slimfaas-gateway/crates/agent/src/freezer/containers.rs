@@ -167,7 +167,7 @@ impl Containers {
 
     fn is_sandbox(&self, path: &PathBuf) -> bool {
         // CRI-O's monitors are parents like a runtime outside the pod.
-        let is_monitor = path.to_string_lossy().contains("conmon");
+        let is_monitor = crate::cgroups::is_runtime_monitor(&path.to_string_lossy());
         path.is_dir() && !self.cgroups.contains(path) && !is_monitor
     }
 
@@ -259,7 +259,7 @@ fn is_container(name: &str, id: &str) -> bool {
     let plain = name.strip_suffix(".scope").unwrap_or(name);
     match plain.strip_suffix(id) {
         Some("") => true,
-        Some(runtime) => runtime.ends_with('-') && !runtime.contains("conmon"),
+        Some(runtime) => runtime.ends_with('-') && !crate::cgroups::is_runtime_monitor(runtime),
         None => false,
     }
 }

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
@@ -22,7 +23,7 @@ use crate::observed::{CgroupId, PodCgroup};
 
 /// Minimum interval between two readings of one pod's table.
 const READ_INTERVAL: Duration = Duration::from_secs(5);
-/// Maximum number of connections that are kept for one pod.
+/// Maximum number of connections that are kept for the pods of one namespace.
 const CONNECTIONS_MAX: usize = 4096;
 
 /// Connections by their client and their local port.
@@ -31,6 +32,7 @@ type ConnectionSet = BTreeSet<(SocketAddr, u16)>;
 /// The state of one pod's search.
 #[derive(Default)]
 struct PodSearch {
+    namespace: Arc<str>,
     /// The connections that all readings have shown; `None` until one has succeeded. After a
     /// restart of the agent, they can include counted ones.
     found: Option<ConnectionSet>,
@@ -60,7 +62,9 @@ impl OlderConnections {
             };
             self.running = None;
             for (cgroup, found) in joined.unwrap_or_default() {
-                self.pods.entry(cgroup).or_default().found = found;
+                if let Some(found) = found {
+                    self.keep(cgroup, found);
+                }
             }
         }
 
@@ -75,6 +79,7 @@ impl OlderConnections {
         for id in self.due(pods.keys().copied(), now) {
             let (pod, cgroup) = pods[&id];
             let search = self.pods.entry(id).or_default();
+            search.namespace = Arc::clone(&pod.owner.namespace);
             search.read_at = now;
             readings.push(TableReading {
                 cgroup: id,
@@ -91,9 +96,28 @@ impl OlderConnections {
         self.running = Some(tokio::task::spawn_blocking(move || {
             let readings = readings.into_iter();
             readings
-                .map(|reading| (reading.cgroup, reading.read(&counts).or(reading.earlier)))
+                .map(|reading| (reading.cgroup, reading.read(&counts)))
                 .collect()
         }));
+    }
+
+    /// Replaces the connections of a pod with as many of `found` as its namespace has room for.
+    fn keep(&mut self, cgroup: CgroupId, found: ConnectionSet) {
+        let Some(mut search) = self.pods.remove(&cgroup) else {
+            return;
+        };
+
+        let held: usize = self
+            .pods
+            .values()
+            .filter(|other| other.namespace == search.namespace)
+            .filter_map(|other| other.found.as_ref())
+            .map(BTreeSet::len)
+            .sum();
+        let room = CONNECTIONS_MAX.saturating_sub(held);
+
+        search.found = Some(found.into_iter().take(room).collect());
+        self.pods.insert(cgroup, search);
     }
 
     /// Returns all new pods, and one of the others in turn, so that the cost of a node is bounded.
@@ -157,4 +181,31 @@ impl TableReading {
 fn total(counts: Connections) -> u64 {
     let kinds = [counts.direct, counts.passive, counts.scrapes];
     kinds.map(open_count).into_iter().map(u64::from).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_pods_of_a_namespace_share_one_limit() {
+        let mut older = OlderConnections::default();
+        for (cgroup, namespace) in [(1, "shop"), (2, "shop"), (3, "bank")] {
+            let search = PodSearch {
+                namespace: namespace.into(),
+                ..PodSearch::default()
+            };
+            older.pods.insert(cgroup, search);
+        }
+        let clients = (0..3000).map(|port| SocketAddr::from(([10, 0, 0, 1], port)));
+        let found: ConnectionSet = clients.map(|client| (client, 80)).collect();
+
+        // The second reading of a pod replaces its first.
+        for cgroup in [1, 2, 3, 1] {
+            older.keep(cgroup, found.clone());
+        }
+
+        let kept = [1, 2, 3].map(|cgroup| older.of(cgroup).count());
+        assert_eq!(kept, [3000, CONNECTIONS_MAX - 3000, 3000]);
+    }
 }

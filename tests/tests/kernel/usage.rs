@@ -281,8 +281,8 @@ fn silent_connections_that_are_older_than_the_agent_count_until_they_end_or_are_
             report.open == 1
         })?;
 
+        // The server keeps its socket.
         session.client.send("close")?;
-        session.server.send("close")?;
         node.wait_report("the session has ended", |report| report.open == 0)
     });
 }

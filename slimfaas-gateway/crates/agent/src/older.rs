@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use slimfaas_ebpf::contract::Connections;
-use slimfaas_platform::net::connections::each_inbound;
+use slimfaas_platform::net::connections::{InboundState, each_inbound};
 use tokio::task::JoinHandle;
 
 use crate::api_server::objects::NodePod;
@@ -164,7 +164,9 @@ impl TableReading {
             let is_from_outside = self.ips.contains(&connection.local.ip())
                 && !self.ips.contains(&connection.remote.ip());
             let is_old = self.earlier.as_ref().is_none_or(|set| set.contains(&key));
-            if connection.is_open && is_from_outside && is_old && found.len() < CONNECTIONS_MAX {
+            // The kernel never adopts a half-closed connection, and some servers leak those.
+            let is_open = connection.state == InboundState::Open;
+            if is_open && is_from_outside && is_old && found.len() < CONNECTIONS_MAX {
                 found.insert(key);
             }
         })

@@ -25,7 +25,7 @@ const READ_BUFFER_BYTES: usize = 64 << 10;
 pub fn to_servers_of(proc: &Path, process: u32) -> io::Result<Vec<u16>> {
     let mut ports = Vec::new();
     each_inbound(proc, process, |connection| {
-        if connection.is_open {
+        if connection.state != InboundState::ClosedByServer {
             ports.push(connection.local.port());
         }
     })?;
@@ -39,8 +39,19 @@ pub struct InboundConnection {
     pub local: SocketAddr,
     /// Address of the client.
     pub remote: SocketAddr,
-    /// The server has not closed its side.
-    pub is_open: bool,
+    /// The sides that are still open.
+    pub state: InboundState,
+}
+
+/// The state of an [`InboundConnection`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum InboundState {
+    /// Neither side has closed.
+    Open,
+    /// Only the client has closed its side.
+    ClosedByClient,
+    /// The server has closed its side.
+    ClosedByServer,
 }
 
 /// Calls `visit` for each inbound connection in the network namespace of a process. `proc` is the
@@ -64,10 +75,15 @@ pub fn each_inbound(
             && let Some(local) = parse_address(socket.local_address)
             && let Some(remote) = parse_address(socket.remote_address)
         {
+            let state = match socket.state {
+                CLOSE_WAIT => InboundState::ClosedByClient,
+                _ if socket.is_open() => InboundState::Open,
+                _ => InboundState::ClosedByServer,
+            };
             visit(InboundConnection {
                 local,
                 remote,
-                is_open: socket.is_open(),
+                state,
             });
         }
     })

@@ -1,6 +1,5 @@
 //! People and unfinished requests keep a group awake, but monitors and idle connections do not.
 
-use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
@@ -70,11 +69,7 @@ pub(super) fn silent_sessions_are_not_cut(app: &Application<'_>) -> Result<()> {
     drop(socket);
 
     a_forwarded_port_is_not_cut(app)?;
-    if Path::new("/sys/kernel/btf/vmlinux").try_exists()? {
-        a_command_is_not_cut(app)?;
-    } else {
-        app.report("kubectl exec is not tried, since this kernel has no BTF");
-    }
+    a_command_is_not_cut(app)?;
 
     app.form_group(IDLE)?;
     app.wait_asleep()

@@ -5,6 +5,8 @@
 //! of a function's queue. A gateway applies the shares before it proposes a call, and the state
 //! machine applies them again.
 
+use std::cmp::max_by_key;
+
 use slimfaas_model::net::client::{ClientId, Tenant};
 use slimfaas_model::share::{self, Headroom, Share};
 use slimfaas_model::spec::WhenFull;
@@ -83,7 +85,19 @@ impl StoreUsage {
         tenant: Tenant,
         client: ClientId,
     ) -> Self {
-        let holding = queue.map(|queue| queue.holders.holding(client));
+        let mut holding = QueueHolding::default();
+        let mut largest = Amount::default();
+        let mut largest_other = Amount::default();
+        for (holder, held) in queue.iter().flat_map(|queue| queue.holders.iter()) {
+            let amount = room.in_queue(held);
+            largest = max_by_key(largest, amount, |amount| amount.bytes);
+            if *holder == client {
+                holding = *held;
+            } else {
+                largest_other = max_by_key(largest_other, amount, |amount| amount.bytes);
+            }
+        }
+
         let everywhere = ledger.clients.held(&ledger_key(client, tenant));
 
         Self {
@@ -91,10 +105,10 @@ impl StoreUsage {
             store: ledger.store,
             tenant: ledger.tenants.held(&tenant),
             queue: queue.map(|queue| queue.held).unwrap_or_default(),
-            client: holding.unwrap_or_default(),
-            elsewhere: everywhere - holding.unwrap_or_default(),
-            largest: largest_holding(room, queue, None),
-            largest_other: largest_holding(room, queue, Some(client)),
+            client: holding,
+            elsewhere: everywhere - holding,
+            largest,
+            largest_other,
             when_full: queue.map_or(WhenFull::Reject, |queue| queue.policy.when_full),
         }
     }
@@ -232,16 +246,6 @@ impl StoreUsage {
             .map(|(_, share)| share.used() as f64 / share.limit().max(1) as f64)
             .fold(0.0, f64::max)
     }
-}
-
-/// Returns the data of the largest holder of `queue`, apart from `except`.
-fn largest_holding(room: Room, queue: Option<&FunctionQueue>, except: Option<ClientId>) -> Amount {
-    let holders = queue.iter().flat_map(|queue| queue.holders.iter());
-    holders
-        .filter(|(holder, _)| Some(*holder) != except)
-        .map(|(_, holding)| room.in_queue(holding))
-        .max_by_key(|amount| amount.bytes)
-        .unwrap_or_default()
 }
 
 /// Returns the share of a namespace that has `held`. It leaves half of what the others leave, since

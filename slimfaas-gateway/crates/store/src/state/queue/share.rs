@@ -212,7 +212,8 @@ record! {
 
 impl LargestHolders {
     /// Returns the holding of `client`, or an empty one if it is not among the largest.
-    pub fn holding(&self, client: ClientId) -> QueueHolding {
+    #[cfg(test)]
+    pub(crate) fn holding(&self, client: ClientId) -> QueueHolding {
         let holder = self.iter().find(|(holder, _)| *holder == client);
         holder.map(|(_, holding)| *holding).unwrap_or_default()
     }

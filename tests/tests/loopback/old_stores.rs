@@ -107,13 +107,13 @@ fn refuses_another_format_and_keeps_its_files() -> Result<()> {
 
 /// The script `make.sh` in the fixture's directory documents the store's contents.
 #[test]
-fn reads_everything_that_format_9_holds() -> Result<()> {
-    let Some(dir) = unpack("store-format-9", "reads_everything_that_format_9_holds")? else {
+fn reads_everything_that_format_10_holds() -> Result<()> {
+    let Some(dir) = unpack("store-format-10", "reads_everything_that_format_10_holds")? else {
         return Ok(());
     };
     let token = dir.path().join("token");
     std::fs::write(&token, TOKEN)?;
-    let manifest = include_str!("../../fixtures/store-format-9/slimfaas.local.yaml");
+    let manifest = include_str!("../../fixtures/store-format-10/slimfaas.local.yaml");
     let store = dir.path().join("store").display().to_string();
     let environment = [
         ("SlimFaas__Store__Directory", store.as_str()),

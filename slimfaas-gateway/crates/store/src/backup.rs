@@ -12,7 +12,7 @@ use crate::state::inventory::Inventory;
 
 const MAGIC: &[u8; 16] = b"SlimFaas backup\n";
 
-const FORMAT: u8 = 6;
+const FORMAT: u8 = 7;
 
 /// Maximum size of a record, several times that of the largest log entry. It bounds the memory for
 /// a corrupt length.
@@ -321,7 +321,7 @@ mod tests {
         assert_eq!(check(&sample()).unwrap(), expected);
 
         let digest_end = u64::from_be_bytes(*sample().last_chunk().unwrap());
-        assert_eq!(digest_end, 0x597b_60ab_a436_f44f);
+        assert_eq!(digest_end, 0x857c_26d4_70cf_620c);
     }
 
     #[test]
@@ -353,7 +353,7 @@ mod tests {
         for (bytes, expected) in [
             (b"Error from server (NotFound)".to_vec(), "not a backup"),
             (b"short".to_vec(), "not a backup"),
-            ([&MAGIC[..], &[FORMAT + 1]].concat(), "has format 7"),
+            ([&MAGIC[..], &[FORMAT + 1]].concat(), "has format 8"),
             (without_records.concat(), "is corrupt"),
             (whole.repeat(2), "is corrupt"),
             (

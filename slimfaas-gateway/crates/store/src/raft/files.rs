@@ -25,7 +25,7 @@ use crate::state::version::VERSION_MAX;
 use crate::status::{MemberStatus, ProblemKind, StoreProblem};
 
 /// Version of the format in `docs/internals/storage-format.md`.
-const FORMAT_VERSION: u8 = 9;
+const FORMAT_VERSION: u8 = 10;
 
 const FORMAT: &str = "format";
 

@@ -154,7 +154,9 @@ impl StoreUsage {
         limits: &QueueQuota,
         bytes: u64,
     ) -> &'static [FinishedKind] {
-        use FinishedKind::{DeadCallback, DeadLetter, EmptyDeadCallback, Key, UnreadResult};
+        use FinishedKind::{
+            DeadCallback, DeadLetter, EmptyDeadCallback, EmptyResult, Key, UnreadResult,
+        };
 
         // Callbacks take room for calls in the store, but not in their queue. If the store or the
         // namespace is full, then so are these shares of it.
@@ -166,8 +168,9 @@ impl StoreUsage {
                 EmptyDeadCallback,
                 Key,
                 UnreadResult,
+                EmptyResult,
             ],
-            Room::Calls => &[DeadLetter, Key, UnreadResult],
+            Room::Calls => &[DeadLetter, Key, UnreadResult, EmptyResult],
             Room::Responses => &[DeadCallback, UnreadResult],
         }
     }

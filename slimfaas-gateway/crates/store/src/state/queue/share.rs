@@ -60,7 +60,7 @@ tagged! {
         DeadLetter = 0,
         /// See [`QueueHolding::keys`].
         Key = 1,
-        /// See [`QueueHolding::unread_results`].
+        /// One of [`QueueHolding::unread_results`] that carries a response.
         UnreadResult = 2,
         /// See [`QueueHolding::read_results`].
         ReadResult = 3,
@@ -68,6 +68,8 @@ tagged! {
         DeadCallback = 4,
         /// One of [`QueueHolding::dead_callbacks`] that takes no room for responses.
         EmptyDeadCallback = 5,
+        /// One of [`QueueHolding::unread_results`] that takes no room for responses.
+        EmptyResult = 6,
     }
 }
 
@@ -78,6 +80,15 @@ impl FinishedKind {
             None => Self::DeadLetter,
             Some(response) if response.bytes > 0 => Self::DeadCallback,
             Some(_) => Self::EmptyDeadCallback,
+        }
+    }
+
+    /// Returns the kind of a result, which tells the rooms that its eviction frees.
+    pub(super) fn of_result(result: &CallResult) -> Self {
+        match &result.response {
+            _ if result.is_read => Self::ReadResult,
+            Some(response) if response.bytes() > 0 => Self::UnreadResult,
+            _ => Self::EmptyResult,
         }
     }
 }

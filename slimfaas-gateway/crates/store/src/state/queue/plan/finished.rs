@@ -134,7 +134,7 @@ impl Queue {
             | FinishedKind::DeadCallback
             | FinishedKind::EmptyDeadCallback => totals.evicted_dead_letters += 1,
             FinishedKind::Key => totals.evicted_keys += 1,
-            FinishedKind::UnreadResult => totals.evicted_results += 1,
+            FinishedKind::UnreadResult | FinishedKind::EmptyResult => totals.evicted_results += 1,
             FinishedKind::ReadResult => {}
         }
         self.delete_item(txn, &item)?;
@@ -162,6 +162,7 @@ impl Queue {
         for kind in [
             FinishedKind::ReadResult,
             FinishedKind::UnreadResult,
+            FinishedKind::EmptyResult,
             FinishedKind::Key,
         ] {
             while let Some(item) = first_item(txn.tables, function, kind, client)? {
@@ -185,7 +186,9 @@ impl Queue {
                 self.remove(txn, id, dead)
             }
             FinishedKind::Key => self.delete_key(txn.tables, item.name),
-            FinishedKind::UnreadResult | FinishedKind::ReadResult => self.delete_result(txn, id),
+            FinishedKind::UnreadResult | FinishedKind::EmptyResult | FinishedKind::ReadResult => {
+                self.delete_result(txn, id)
+            }
         }
     }
 }

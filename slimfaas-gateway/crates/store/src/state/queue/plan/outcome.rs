@@ -391,14 +391,9 @@ fn receiver_digest(callback: &CallbackTarget) -> u64 {
 }
 
 fn result_item(id: RequestId, result: &CallResult) -> FinishedItem {
-    let kind = if result.is_read {
-        FinishedKind::ReadResult
-    } else {
-        FinishedKind::UnreadResult
-    };
     FinishedItem {
         function: result.function,
-        kind,
+        kind: FinishedKind::of_result(result),
         name: id.0,
         holding: QueueHolding::of_result(result),
     }

@@ -828,6 +828,41 @@ fn drop_oldest_evicts_no_result_for_the_room_that_callbacks_take() {
 }
 
 #[test]
+fn drop_oldest_evicts_no_result_without_a_body_for_a_response() {
+    let mut store = Store::new(256 * MIB);
+    store.when_full = WhenFull::DropOldest;
+    let empty = store.send(HONEST, "f", 0, Call::Kept(0)).unwrap();
+    let old = store.send(HONEST, "f", 0, Call::Kept(60 * MIB)).unwrap();
+
+    let new = store.send(HONEST, "f", 0, Call::Kept(60 * MIB)).unwrap();
+
+    assert!(store.has_whole_result(empty));
+    assert!(!store.has_whole_result(old));
+    assert!(store.has_whole_result(new));
+    check_accounts(&store.machine);
+}
+
+#[test]
+fn a_result_without_a_body_gives_way_to_a_call_and_can_be_forgotten() {
+    let mut store = Store::new(256 * MIB);
+    store.when_full = WhenFull::DropOldest;
+    let evicted = store.send(HONEST, "f", 0, Call::Kept(0)).unwrap();
+    for _ in 0..2 {
+        let call = Call::Failing(404);
+        store.send(HONEST, "f", 60 * MIB, call).unwrap();
+    }
+    assert_eq!(store.body_of(evicted), None);
+
+    let forgotten = store.send(HONEST, "f", 0, Call::Kept(0)).unwrap();
+    store.propose(Command::Forget {
+        function: function("f"),
+        client: None,
+        max: 10,
+    });
+    assert_eq!(store.body_of(forgotten), None);
+}
+
+#[test]
 fn drop_oldest_evicts_no_dead_callback_for_a_call_whose_queue_is_full() {
     let mut store = Store::new(256 * MIB);
     store.when_full = WhenFull::DropOldest;

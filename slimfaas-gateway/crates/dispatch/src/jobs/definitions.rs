@@ -7,7 +7,7 @@ use std::sync::Arc;
 use slimfaas_config::jobs::{CALLBACK_URLS, JobsConfiguration};
 use slimfaas_model::access::callback::CallbackUrl;
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::job::DEFAULT_JOB;
+use slimfaas_model::job::{DEFAULT_JOB, JobSpec};
 use slimfaas_orchestrator::jobs::{DiscoveredJobs, JobDefinition};
 use slimfaas_proxy::queued::{DeliveryDenied, JobRules};
 use slimfaas_registry::listing::Listing;
@@ -43,6 +43,11 @@ impl Definitions {
 
     /// Returns the definition of a job, falling back to the dynamic one in the gateway's namespace.
     pub fn find(&self, id: &FunctionId) -> Option<JobDefinition> {
+        self.find_or(id, self.configured.dynamic.as_ref())
+    }
+
+    /// Like [`Self::find`], with `fallback` in place of the dynamic definition.
+    fn find_or(&self, id: &FunctionId, fallback: Option<&Arc<JobSpec>>) -> Option<JobDefinition> {
         if let Some(job) = self.discovered.borrow().jobs.get(id) {
             return Some(job.clone());
         }
@@ -50,11 +55,7 @@ impl Definitions {
             return None;
         }
 
-        let spec = self
-            .configured
-            .jobs
-            .get(&*id.name)
-            .or(self.configured.dynamic.as_ref())?;
+        let spec = self.configured.jobs.get(&*id.name).or(fallback)?;
         Some(JobDefinition {
             spec: Arc::clone(spec),
             problems: Vec::new(),
@@ -92,7 +93,8 @@ impl JobRules for Definitions {
         receiver: &str,
     ) -> Result<CallbackUrl, DeliveryDenied> {
         let was_listed = self.listing().covers(&job.namespace);
-        let JobDefinition { spec, problems } = match self.find(job) {
+        // A dynamic job has no callbacks, so this one comes from a job that was defined.
+        let JobDefinition { spec, problems } = match self.find_or(job, None) {
             Some(definition) => definition,
             None if was_listed => return Err(DeliveryDenied::SourceRemoved),
             None => return Err(DeliveryDenied::RulesUnknown),
@@ -109,8 +111,6 @@ impl JobRules for Definitions {
 
 #[cfg(test)]
 mod tests {
-    use slimfaas_model::job::JobSpec;
-
     use super::*;
 
     #[test]
@@ -202,5 +202,23 @@ mod tests {
             let decision = definitions.authorize_callback(&id, "https://a.test/done/7");
             assert_eq!(decision.err(), expected, "{listed:?}");
         }
+    }
+
+    #[test]
+    fn the_dynamic_definition_does_not_replace_the_removed_source_of_a_callback() {
+        let configured = JobsConfiguration {
+            dynamic: Some(Arc::default()),
+            ..JobsConfiguration::default()
+        };
+        let (_, discovered) = watch::channel(Arc::new(DiscoveredJobs {
+            listing: Listing::COMPLETE,
+            jobs: BTreeMap::new(),
+        }));
+        let definitions = Definitions::new(configured, discovered, "own");
+
+        let id = FunctionId::new("own", "report");
+        let decision = definitions.authorize_callback(&id, "https://a.test/done");
+
+        assert_eq!(decision.err(), Some(DeliveryDenied::SourceRemoved));
     }
 }

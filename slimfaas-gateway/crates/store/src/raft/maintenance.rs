@@ -13,6 +13,7 @@ use slimfaas_platform::workers::wait_or_pending;
 use tokio::sync::watch;
 
 use super::machine::Raft;
+use super::network::LEASE;
 use super::proposer::StoreContext;
 use super::shared::ProcessPhase;
 use super::types::{LogId, Types, Vote};
@@ -112,7 +113,15 @@ pub(super) async fn transfer_leadership_while_aside(context: StoreContext) {
     let mut phases = context.shared.process.phase.subscribe();
     loop {
         wait_or_pending(&mut phases, |phase| *phase == ProcessPhase::StandingAside).await;
-        context.transfer_leadership().await;
+
+        // A peer that stands aside too would hand the leadership back. One that has crashed stays
+        // registered for a while, and a transfer to it would stop the queue until an election.
+        let serving_nodes = context.shared.serving_nodes.lock().clone();
+        let is_eligible = |node| {
+            let last_seen = context.links.last_seen(node);
+            serving_nodes.contains(&node) && last_seen.is_some_and(|at| clock::now() - at < LEASE)
+        };
+        context.transfer_leadership(is_eligible).await;
         tokio::time::sleep(ASIDE_POLL_INTERVAL).await;
     }
 }

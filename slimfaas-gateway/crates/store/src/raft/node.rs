@@ -462,7 +462,7 @@ impl StoreNode {
         // This node stays until its successor is elected, which may need its vote. It must not
         // become the leader again if the transfer takes long.
         context.raft.runtime_config().elect(false);
-        if context.transfer_leadership().await {
+        if context.transfer_leadership(|_| true).await {
             let mut metrics = context.raft.server_metrics();
             let succeeded =
                 metrics.wait_until(|now| now.current_leader.is_some_and(|id| id != me.node));

@@ -160,9 +160,9 @@ impl StoreContext {
         self.links.record_quorum_contact(at)
     }
 
-    /// Asks the voter with the longest log to become the leader, if this node leads. Returns
-    /// whether there is such a voter.
-    pub(super) async fn transfer_leadership(&self) -> bool {
+    /// Asks the eligible voter with the longest log to become the leader, if this node leads.
+    /// Returns whether there is such a voter.
+    pub(super) async fn transfer_leadership(&self, is_eligible: impl Fn(u64) -> bool) -> bool {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let matched = metrics.replication.unwrap_or_default();
         // Among equal logs, the last answer tells a running voter from one that has stopped.
@@ -170,6 +170,7 @@ impl StoreContext {
             .membership_config
             .voter_ids()
             .filter(|voter| *voter != self.links.node && matched.contains_key(voter))
+            .filter(|voter| is_eligible(*voter))
             .max_by_key(|voter| (matched[voter], self.links.last_seen(*voter)));
 
         match successor {

@@ -76,6 +76,8 @@ pub(crate) struct StoreShared {
     pub(super) peers: watch::Sender<Arc<[PeerRun]>>,
     /// True while the state assigns no deliveries to this process, although it is registered.
     pub(super) is_draining: watch::Sender<bool>,
+    /// The nodes whose process is registered, and neither stands aside nor shuts down.
+    pub(super) serving_nodes: Mutex<Vec<u64>>,
     pub(super) applied: Mutex<AppliedState>,
     pub(super) queues: Mutex<QueueCounters>,
     pub(super) queue_changes: watch::Sender<()>,
@@ -375,6 +377,7 @@ impl StoreShared {
             queue_changes: watch::Sender::default(),
             peers: watch::Sender::new(Arc::new([])),
             is_draining: watch::Sender::new(false),
+            serving_nodes: Mutex::default(),
             next_due: watch::Sender::new(None),
             completions: Completions::default(),
 
@@ -562,6 +565,11 @@ impl StoreShared {
         if !state.queue.peers().eq(self.peers.borrow().iter().copied()) {
             self.peers.send_replace(state.queue.peers().collect());
         }
+        let serving = state
+            .queue
+            .peers()
+            .filter(|run| !state.queue.is_draining(*run));
+        *self.serving_nodes.lock() = serving.map(|run| run.node).collect();
 
         let mut applied = self.applied.lock();
         applied.last = progress.applied;

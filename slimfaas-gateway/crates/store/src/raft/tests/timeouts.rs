@@ -366,6 +366,31 @@ async fn a_node_that_stands_aside_neither_leads_nor_delivers_until_it_resumes() 
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_leader_that_stands_aside_hands_over_only_to_a_running_node_that_serves() {
+    for has_crashed in [false, true] {
+        let (mut cluster, _disks) = start_with_disks(Duration::from_millis(5)).await;
+        let leader = cluster.leader().await;
+        let mut followers = ["a", "b", "c"].into_iter().filter(|name| *name != leader);
+        cluster.store(followers.next().unwrap()).stand_aside();
+        let last = followers.next().unwrap();
+        if has_crashed {
+            cluster.kill(last).await;
+        } else {
+            cluster.store(last).stand_aside();
+        }
+        // The state still lists a crashed node after this time.
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let term = highest_term(&cluster);
+
+        cluster.store(&leader).stand_aside();
+        tokio::time::sleep(Duration::from_secs(10)).await;
+
+        assert_eq!(highest_term(&cluster), term, "{has_crashed}");
+        assert_eq!(cluster.leader().await, leader);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_leader_that_has_removed_itself_does_not_lead_after_a_restart() {
     let mut cluster = StoreCluster::new();
     let disks = ["a", "b", "c"].map(|name| (name, SimulatedDisk::default()));

@@ -301,15 +301,26 @@ pub(crate) fn other_cluster(local: &MemberStatus, peers: &[MemberStatus]) -> Opt
             .chain([local])
             .flat_map(|member| &member.replaces),
     );
-    let unrelated_peers =
-        join_names_where(peers, |peer| !related_clusters.contains(&peer.cluster))?;
 
-    let message = format!(
-        "another store is in use by {unrelated_peers}. Both deliver what they hold, and \
-         reject new requests. Compare them with `slimfaas store status`, and run \
-         `slimfaas store reset` on the gateways of one of them once it is empty; --force \
-         discards what is left"
-    );
+    // Only voters keep a store in use. A volume that a scale-down has left behind has no vote.
+    let unrelated_peers = join_names_where(peers, |peer| {
+        peer.votes && !related_clusters.contains(&peer.cluster)
+    })?;
+
+    let message = if local.votes {
+        format!(
+            "another store is in use by {unrelated_peers}. Both deliver what they hold, and \
+             reject new requests. Compare them with `slimfaas store status`, and run \
+             `slimfaas store reset` on the gateways of one of them once it is empty; --force \
+             discards what is left"
+        )
+    } else {
+        format!(
+            "another store is in use by {unrelated_peers}, and this gateway has no vote in its \
+             own. If a scale-down has left its volume behind, run `slimfaas store reset` on it; \
+             --force discards what is left"
+        )
+    };
     Some(StoreProblem::new(ProblemKind::SplitBrain, message))
 }
 
@@ -545,6 +556,10 @@ mod tests {
 
     #[test]
     fn two_clusters_are_a_split_brain_unless_one_replaces_the_other() {
+        let member = |name, node, cluster| MemberStatus {
+            votes: true,
+            ..member(name, node, cluster)
+        };
         let old = member("a", 1, 7);
         let joined = member("b", 2, 8);
         let empty = member("c", 3, UNSET);

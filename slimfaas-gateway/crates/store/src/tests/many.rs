@@ -9,8 +9,9 @@ use slimfaas_model::id::RequestId;
 use super::{large, purge_log, until_equal};
 use crate::StoreError;
 use crate::state::queue::command::{Command, Reply};
+use crate::status::{ProblemKind, other_cluster};
 use crate::test_util::bodies::until;
-use crate::test_util::cluster::{StoreCluster, WAIT, budget, enqueue, function, id};
+use crate::test_util::cluster::{StoreCluster, WAIT, budget, enqueue, function, id, until_problem};
 
 /// Returns the name of a node that does not lead.
 fn follower(cluster: &StoreCluster) -> String {
@@ -190,6 +191,43 @@ async fn grows_to_five_nodes_and_shrinks_to_one() {
     let store = cluster.store("a");
     assert_eq!(store.propose(enqueue(2, "f"), WAIT).await, Ok(Reply::Done));
     assert_eq!(store.queue(&function("f")).unwrap().ready, 2);
+}
+
+#[tokio::test]
+async fn a_volume_that_a_scale_down_has_left_behind_does_not_close_a_later_store() {
+    let mut cluster = StoreCluster::of(&["a", "b", "c"]).await;
+    cluster.scale_to(&["a"]);
+    for name in ["c", "b"] {
+        cluster.stop(name).await;
+        cluster.list(name, None);
+    }
+    cluster.until_voters(1).await;
+    cluster.kill("a").await;
+    std::fs::remove_dir_all(cluster.dir.path().join("a")).unwrap();
+    cluster.start("a").await;
+    cluster.until_voters(1).await;
+
+    cluster.scale_to(&["a", "b", "c"]);
+    for name in ["b", "c"] {
+        cluster.start(name).await;
+        until_problem(&cluster.store(name), ProblemKind::SplitBrain).await;
+    }
+    let store = cluster.store("a");
+    let peers = || store.peer_statuses();
+    let has_seen_both = async {
+        while peers()
+            .iter()
+            .filter(|peer| peer.has(ProblemKind::SplitBrain))
+            .count()
+            < 2
+        {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(WAIT, has_seen_both).await.unwrap();
+
+    assert_eq!(other_cluster(&store.status(), &peers()), None);
+    cluster.nodes["a"].propose(enqueue(1, "f")).await;
 }
 
 #[tokio::test]

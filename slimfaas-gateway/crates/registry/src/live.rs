@@ -5,9 +5,11 @@
 //! | value | owner | readers |
 //! |---|---|---|
 //! | [`QueueCounts`] | queue worker | scaler (in the function's `Usage`), triggers |
+//! | pods that owe a completion report | queue worker | scale-downs |
 //! | [`TriggerResult`] | scraper | scaler, status, metrics |
 //! | [`Decision`] | scaler | Service switches, resizer, freezers, status, metrics |
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
@@ -60,6 +62,7 @@ pub struct Live {
     /// State of the pods' guards, and denied callers.
     pub protection: Protection,
     queue: Mutex<QueueCounts>,
+    awaited_pods: Mutex<BTreeSet<u64>>,
     triggers: Mutex<Arc<TriggerResult>>,
     decision: Mutex<Arc<Decision>>,
     sleep_requested_at: Mutex<Option<Tick>>,
@@ -165,6 +168,16 @@ impl Live {
     /// Replaces the queue worker's counts, and returns the previous ones.
     pub fn publish_queue(&self, counts: QueueCounts) -> QueueCounts {
         std::mem::replace(&mut self.queue.lock(), counts)
+    }
+
+    /// Returns whether the store awaits a completion report from the pod instance with this id.
+    pub fn awaits_report_from(&self, instance: u64) -> bool {
+        self.awaited_pods.lock().contains(&instance)
+    }
+
+    /// Replaces the ids for which [`Self::awaits_report_from`] holds.
+    pub fn publish_awaited_pods(&self, instances: BTreeSet<u64>) {
+        *self.awaited_pods.lock() = instances;
     }
 
     /// Returns the latest result of the scaling triggers; it is empty unless this gateway leads.

@@ -16,7 +16,7 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_orchestrator::{Orchestrator, RemovalOrder, ScaleError, Scaling};
 use slimfaas_platform::clock::{self, Instant, Tick};
 use slimfaas_registry::Registry;
-use slimfaas_registry::cordon::{BusyPods, Cordon, CordonChange};
+use slimfaas_registry::cordon::{BusyPods, Cordon, CordonChange, PodCalls};
 use slimfaas_registry::live::Live;
 use slimfaas_registry::pod::PodState;
 use slimfaas_registry::view::Function;
@@ -351,7 +351,22 @@ impl ScaleDown {
                 busy.add(pod, calls);
             }
         }
+
+        if let Some(function) = self.registry.view().function(&scaling.function) {
+            add_stored_reports(function, &mut busy);
+        }
         Ok(busy)
+    }
+}
+
+/// Adds the reports that the store awaits. The gateway that got the 202 may have restarted.
+fn add_stored_reports(function: &Function, busy: &mut BusyPods) {
+    for pod in &function.pods {
+        let calls = PodCalls {
+            in_flight: 0,
+            awaits_report: function.live.awaits_report_from(pod.instance.id),
+        };
+        busy.add(&pod.name, calls);
     }
 }
 

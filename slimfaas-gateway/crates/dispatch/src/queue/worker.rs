@@ -535,18 +535,13 @@ impl QueueWorker {
                 // The queue of a former function that is still a member delivers nothing, so it
                 // must not keep the workload awake.
                 let routed_queue = queue.as_ref().filter(|_| function.spec.has_routes);
-                let counts = routed_queue.map(queue_counts).unwrap_or_default();
-                if counts.pending > 0 {
+                if routed_queue.is_some_and(|queue| queue_counts(queue).pending > 0) {
                     self.busy_functions.insert(id.clone());
                 }
 
                 // A partitioned node may still list requests that its peers have delivered.
-                let demand = if is_partitioned {
-                    QueueCounts::default()
-                } else {
-                    counts
-                };
-                self.update_demand(function, demand);
+                let current_queue = routed_queue.filter(|_| !is_partitioned);
+                self.update_demand(function, current_queue);
             }
 
             self.watch_pods(&id, function, queue.as_ref());
@@ -688,7 +683,13 @@ impl QueueWorker {
             .any(MemberStatus::can_store)
     }
 
-    fn update_demand(&self, function: &Function, counts: QueueCounts) {
+    fn update_demand(&self, function: &Function, queue: Option<&FunctionQueue>) {
+        let awaited_pods = queue.iter().flat_map(|queue| queue.awaited_pods.keys());
+        function
+            .live
+            .publish_awaited_pods(awaited_pods.copied().collect());
+
+        let counts = queue.map(queue_counts).unwrap_or_default();
         let pending = counts.pending;
         let previously_pending = function.live.publish_queue(counts).pending;
         if pending > 0 && (previously_pending == 0 || !function.is_serving) {
@@ -990,62 +991,125 @@ fn decode(
 #[cfg(test)]
 mod tests {
     use slimfaas_model::function::WorkloadKind;
+    use slimfaas_model::spec::FunctionSpec;
     use slimfaas_registry::FunctionReport;
+    use slimfaas_registry::live::Live;
     use slimfaas_scaler::WakeHandle;
     use slimfaas_store::test_util::bodies::BodiesCluster;
-    use slimfaas_store::test_util::cluster::{WAIT, enqueue, function};
+    use slimfaas_store::test_util::cluster::{WAIT, enqueue, function, id};
 
     use super::*;
+
+    /// A worker beside a store, for the function `f`. It makes no attempts.
+    struct TestWorker {
+        live: Arc<Live>,
+        _running: JoinSet<()>,
+        _effects: mpsc::UnboundedSender<Effect>,
+        _trigger: drain::Trigger,
+    }
+
+    impl TestWorker {
+        fn start(cluster: &BodiesCluster, pods: Vec<Pod>) -> Self {
+            let registry = Registry::new("demo");
+            registry.put(FunctionReport {
+                id: function("f"),
+                kind: WorkloadKind::Deployment,
+                created: 0,
+                spec: Arc::default(),
+                problems: Arc::default(),
+                image: None,
+                replicas_requested: 0,
+                autoscaler: None,
+                workload: Default::default(),
+                pods,
+            });
+            let live = Arc::clone(&registry.view().function(&function("f")).unwrap().live);
+            let wake = Arc::new(WakeHandle::default());
+            let stats = Arc::new(AsyncStats::new(
+                &slimfaas_platform::metrics::Instruments::default(),
+            ));
+            let worker = QueueWorker::new(QueueWorkerOptions {
+                store: cluster.nodes["a"].store.clone(),
+                bodies: cluster.bodies("a").clone(),
+                memory: Arc::new(BodyMemory::new(0)),
+                registry,
+                wake,
+                cores: Vec::new(),
+                stats,
+            });
+
+            let (effect_sender, effects) = mpsc::unbounded_channel();
+            let (trigger, end) = drain::channel();
+            let mut running = JoinSet::new();
+            running.spawn(worker.run(effects, end.clone(), end));
+            Self {
+                live,
+                _running: running,
+                _effects: effect_sender,
+                _trigger: trigger,
+            }
+        }
+    }
+
+    async fn until(what: &str, is_done: impl Fn() -> bool) {
+        let done = async {
+            while !is_done() {
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+        };
+        tokio::time::timeout(WAIT, done).await.expect(what);
+    }
+
+    /// Returns a store in which each of these pod instances has answered one call with 202.
+    async fn with_accepted_calls(instances: &[u64]) -> BodiesCluster {
+        let cluster = BodiesCluster::of(&["a"]).await;
+        let store = &cluster.nodes["a"].store;
+        let configure = Command::Configure {
+            function: function("f"),
+            slots: 10,
+            policy: options::policy(&FunctionSpec::default()),
+        };
+        store.propose(configure, WAIT).await.unwrap();
+
+        for &instance in instances {
+            store.propose(enqueue(instance, "f"), WAIT).await.unwrap();
+            let is_running = || store.queue(&function("f")).unwrap().running == 1;
+            until("the attempt starts", is_running).await;
+
+            let accepted = Command::Complete {
+                id: id(instance),
+                attempt: 1,
+                end: AttemptEnd::AcceptedBy(instance),
+            };
+            store.propose(accepted, WAIT).await.unwrap();
+        }
+        cluster
+    }
 
     /// Local calls are what peers learn without a store.
     #[tokio::test]
     async fn queued_requests_count_as_calls_while_the_log_is_idle() {
         let cluster = BodiesCluster::of(&["a"]).await;
-        let store = cluster.nodes["a"].store.clone();
-        let bodies = cluster.bodies("a").clone();
+        let store = &cluster.nodes["a"].store;
         store.propose(enqueue(1, "f"), WAIT).await.unwrap();
 
-        let registry = Registry::new("demo");
-        registry.put(FunctionReport {
-            id: function("f"),
-            kind: WorkloadKind::Deployment,
-            created: 0,
-            spec: Arc::default(),
-            problems: Arc::default(),
-            image: None,
-            replicas_requested: 0,
-            autoscaler: None,
-            workload: Default::default(),
-            pods: Vec::new(),
-        });
-        let live = Arc::clone(&registry.view().function(&function("f")).unwrap().live);
-        let wake = Arc::new(WakeHandle::default());
-        let stats = Arc::new(AsyncStats::new(
-            &slimfaas_platform::metrics::Instruments::default(),
-        ));
-        let worker = QueueWorker::new(QueueWorkerOptions {
-            store,
-            bodies,
-            memory: Arc::new(BodyMemory::new(0)),
-            registry,
-            wake,
-            cores: Vec::new(),
-            stats,
-        });
-        let (_effects, effects) = mpsc::unbounded_channel();
-        let (_trigger, end) = drain::channel();
-        let mut running = JoinSet::new();
-        running.spawn(worker.run(effects, end.clone(), end));
+        let worker = TestWorker::start(&cluster, Vec::new());
 
         let later = Tick::of(clock::now() + 2 * KEEP_AWAKE_EVERY);
-        let called = async {
-            while live.calls.last_local_call() < later {
-                tokio::time::sleep(Duration::from_millis(50)).await;
-            }
-        };
-        tokio::time::timeout(WAIT, called)
-            .await
-            .expect("the function is marked as called again");
+        let is_called = || worker.live.calls.last_local_call() >= later;
+        until("the function is marked as called again", is_called).await;
+    }
+
+    #[tokio::test]
+    async fn a_new_worker_publishes_the_pods_that_owe_a_report() {
+        let cluster = with_accepted_calls(&[7]).await;
+
+        let worker = TestWorker::start(&cluster, Vec::new());
+        until("the pod is awaited", || worker.live.awaits_report_from(7)).await;
+
+        let store = &cluster.nodes["a"].store;
+        store.propose(Command::Delete(id(7)), WAIT).await.unwrap();
+        until("the pod is idle", || !worker.live.awaits_report_from(7)).await;
     }
 
     #[test]

@@ -5,7 +5,7 @@ use slimfaas_model::function::WorkloadKind;
 use slimfaas_model::spec::{Dependency, FunctionSpec};
 use slimfaas_orchestrator::OrchestratorFuture;
 use slimfaas_registry::FunctionReport;
-use slimfaas_registry::pod::Pod;
+use slimfaas_registry::pod::{Pod, PodInstance};
 use slimfaas_registry::usage::QueueCounts;
 use slimfaas_registry::view::{Address, BaseUrl, Endpoint};
 use tokio::task::JoinSet;
@@ -117,11 +117,14 @@ impl TestCluster {
     }
 
     fn report(&self, replicas_requested: u32, states: &[PodState]) {
-        let pods = states.iter().enumerate().map(|(number, state)| Pod {
+        let pods = states.iter().zip(0..).map(|(state, number)| Pod {
             name: format!("f-{number}").into(),
             url: Some(BaseUrl::http(Address::Socket(([127, 0, 0, 1], 1).into()))),
             direct_url: None,
-            instance: Default::default(),
+            instance: PodInstance {
+                id: number,
+                last_exit: None,
+            },
             state: state.clone(),
             message: None,
         });
@@ -323,6 +326,19 @@ async fn waits_for_a_completion_report() {
 
     call.endpoint.accepted.leave();
     drop(call);
+    assert_eq!(cluster.scaled_after(MINUTE).await, ["2 [f-2]"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn waits_for_a_completion_report_that_only_the_store_knows() {
+    let cluster = Arc::new(TestCluster::new(RemovalOrder::HighestOrdinal));
+    let live = Arc::clone(&cluster.leader.view().function(&id()).unwrap().live);
+    live.publish_awaited_pods(BTreeSet::from([0, 2]));
+
+    let _running = cluster.scale_down(2);
+    assert!(cluster.scaled_after(40 * MINUTE).await.is_empty());
+
+    live.publish_awaited_pods(BTreeSet::from([0]));
     assert_eq!(cluster.scaled_after(MINUTE).await, ["2 [f-2]"]);
 }
 

@@ -1,6 +1,8 @@
 //! The part of a function's queue that is in memory: slots and counters, but no requests.
 
-use slimfaas_model::codec::{record, tagged};
+use std::collections::BTreeMap;
+
+use slimfaas_model::codec::{record, tagged, trailing};
 use slimfaas_model::function::{FunctionId, StoredPart};
 use slimfaas_model::queue::retry_budget::RetryBudget;
 use slimfaas_model::queue::wait::WaitReason;
@@ -60,6 +62,19 @@ record! {
         pub last_start_us: u64,
         /// The order by which the next postponed retry is chosen.
         pub release_order: ReleaseOrder,
+        /// The pods that have answered 202 and owe a report, by the id of their instance.
+        pub awaited_pods: BTreeMap<u64, AwaitedPod> as trailing,
+    }
+}
+
+record! {
+    /// The outstanding completion reports of one pod instance.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct AwaitedPod {
+        /// Their number, which is never zero.
+        pub reports: u64,
+        /// Start of the attempt since which the pod has owed reports, in milliseconds of log time.
+        pub since_ms: u64,
     }
 }
 
@@ -215,5 +230,18 @@ impl FunctionQueue {
             RequestPhase::Delayed => &mut self.retained.delayed,
             RequestPhase::Blocked => &mut self.retained.blocked,
         });
+
+        if let RequestPhase::Accepted { started_ms, .. } = queued.phase
+            && let Some(pod) = queued.accepted_by
+        {
+            let awaited = self.awaited_pods.entry(pod).or_insert(AwaitedPod {
+                reports: 0,
+                since_ms: started_ms,
+            });
+            change(&mut awaited.reports);
+            if awaited.reports == 0 {
+                self.awaited_pods.remove(&pod);
+            }
+        }
     }
 }

@@ -375,6 +375,33 @@ fn the_end_of_a_pod_fails_only_its_own_attempts_and_a_late_success_counts() {
 }
 
 #[test]
+fn a_pod_is_awaited_until_its_last_report_whatever_becomes_of_the_gateway() {
+    let mut machine = machine(3);
+    for (number, pod) in [(1, 7), (2, 8), (3, 7)] {
+        machine.apply(0, enqueue(number, "a"));
+        let accepted = Command::Complete {
+            id: id(number),
+            attempt: 1,
+            end: AttemptEnd::AcceptedBy(pod),
+        };
+        machine.apply(0, accepted);
+    }
+
+    for (command, expected) in [
+        (Command::PeerUp(process(1, 2)), &[7, 8][..]),
+        (report_success(1), &[7, 8]),
+        (report_failure(2), &[7]),
+        (Command::Delete(id(3)), &[]),
+    ] {
+        machine.apply(0, command);
+
+        let loaded = Queue::load(&machine.tables).unwrap();
+        let awaited = &loaded.function(&function("a")).unwrap().awaited_pods;
+        assert_eq!(Vec::from_iter(awaited.keys().copied()), expected);
+    }
+}
+
+#[test]
 fn report_by_id_counts_only_if_the_function_answers_202() {
     let mut machine = machine(2);
     for (number, status, expected) in [(1, 202, Some(CallOutcome::Succeeded)), (2, 500, None)] {

@@ -1,6 +1,7 @@
 //! Work that goes on after a 202, until its completion report.
 
 use anyhow::{Context, Result};
+use rustix::process::Signal;
 use serde_json::{Value, json};
 use slimfaas_tests::backend::{Backend, Latch, Request};
 use slimfaas_tests::gateway::Gateway;
@@ -67,6 +68,27 @@ fn accepted_work_ends_with_its_pod_even_after_a_restart_of_the_gateway() -> Resu
 
     // The terminating pod may still finish its task, and a late success ends a dead letter.
     report_success(&gateway, &task_of(2))?;
+    wait_for_queue(&gateway, "one dead letter", |queue| queue.dead == 1)?;
+    Ok(())
+}
+
+#[test]
+fn accepted_work_ends_with_a_pod_that_has_gone_while_no_gateway_was_running() -> Result<()> {
+    let app = accepting_pods(&[])?;
+    let mut gateway = app.gateway()?;
+    Producer::connect(&gateway, 1)?.send_all("task", 3)?;
+    wait_until("three accepted calls", LIMIT, || {
+        let queue = administer(gateway.address, "GET", "app/queue")?;
+        Ok(serde_json::from_slice::<Value>(&queue.body)?["Accepted"] == 3)
+    })?;
+
+    gateway.signal(Signal::STOP)?;
+    app.api.delete("pods", "2");
+    gateway.restart()?;
+    gateway.wait_until_ready()?;
+
+    let task = app.pods[2].requests().remove(0);
+    wait_for_dead_letter(&gateway, &task, "while no gateway was running")?;
     wait_for_queue(&gateway, "one dead letter", |queue| queue.dead == 1)?;
     Ok(())
 }

@@ -1,8 +1,8 @@
 //! The replicas of one function, as the supervisor tracks them and as their tasks see them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
@@ -10,6 +10,7 @@ use slimfaas_model::failure::{FailureSeverity, StartFailure};
 use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::scaling::workload::{Rollout, WorkloadState};
 use slimfaas_model::spec::FunctionSpec;
+use slimfaas_platform::clock;
 use slimfaas_registry::FunctionReport;
 use slimfaas_registry::pod::{Pod, PodInstance, PodState};
 use slimfaas_registry::view::{Address, BaseUrl, Endpoint};
@@ -421,7 +422,9 @@ impl Replica {
 
 /// Returns the instance of a process that is yet to start.
 fn next_instance(last_exit: Option<Arc<str>>) -> PodInstance {
-    static NEXT_ID: AtomicU64 = AtomicU64::new(0);
+    // The store outlives this process, and may await reports from the replicas of an earlier one.
+    static NEXT_ID: LazyLock<AtomicU64> =
+        LazyLock::new(|| AtomicU64::new(clock::unix_millis() << 20));
     PodInstance {
         id: NEXT_ID.fetch_add(1, Ordering::Relaxed),
         last_exit,

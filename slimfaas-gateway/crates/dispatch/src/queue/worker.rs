@@ -36,7 +36,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::MissedTickBehavior;
 
 use super::dead_letter_log::DeadLetterLog;
-use super::ended_pods::PodEndTracker;
+use super::ended_pods::{self, PodEndTracker};
 use super::options;
 use super::releases::{ReleaseFacts, ReleaseTracker};
 use super::response::Recorder;
@@ -80,6 +80,10 @@ const RESPONSE_PARTS_MAX: usize = 1;
 /// Delay after which the end of a pod is proposed once more. During an election, the first proposal
 /// may overtake that of the pod's last 202.
 const POD_END_REPEAT: Duration = Duration::from_secs(15);
+
+/// Time for which a pod must be missing from a new gateway's view. The first list may come from a
+/// cache that lags, and clocks differ.
+const MISSING_POD_GRACE: Duration = Duration::from_secs(15);
 
 const LAST_TRY: HeaderName = HeaderName::from_static("slimfaas-last-try");
 
@@ -269,7 +273,7 @@ impl QueueWorker {
             is_leader: false,
             dead_letter_log: DeadLetterLog::default(),
             releases: ReleaseTracker::default(),
-            ended_pods: PodEndTracker::default(),
+            ended_pods: PodEndTracker::new(clock::unix_millis()),
         }
     }
 
@@ -563,6 +567,14 @@ impl QueueWorker {
             self.ended_pods.forget(id);
             return;
         };
+
+        for pod in self.ended_pods.take_missing(&self.registry.view(), queue) {
+            let store = self.store.clone();
+            let registry = Arc::clone(&self.registry);
+            self.proposals
+                .spawn(propose_missing_pod(store, registry, id.clone(), pod));
+        }
+
         // The pods of a removed function may go on. They are compared if it returns.
         let Some(function) = function else { return };
 
@@ -721,6 +733,26 @@ async fn propose_pod_end(store: Store, registry: Arc<Registry>, function: Functi
             propose(&store, command).await;
         }
     }
+}
+
+/// Proposes to fail the attempts that await a report from a pod that was gone at this gateway's start.
+async fn propose_missing_pod(
+    store: Store,
+    registry: Arc<Registry>,
+    function: FunctionId,
+    pod: u64,
+) {
+    tokio::time::sleep(MISSING_POD_GRACE).await;
+    if !ended_pods::is_missing(&registry.view(), &function, pod) {
+        return;
+    }
+
+    let command = Command::PodEnded {
+        function,
+        pod,
+        reason: "the pod ended while no gateway was running".to_owned(),
+    };
+    propose(&store, command).await;
 }
 
 /// Records the response of an attempt while it arrives, and proposes the attempt's outcome together

@@ -32,6 +32,7 @@ use slimfaas_platform::readiness::Readiness;
 use slimfaas_platform::workers::{self, send_if_changed};
 use slimfaas_registry::Registry;
 use slimfaas_registry::calls::PeerCalls;
+use slimfaas_registry::usage::StoreStanding;
 use slimfaas_registry::view::Function;
 use tokio::sync::{Notify, watch};
 use tokio::task::{AbortHandle, JoinSet};
@@ -221,9 +222,16 @@ impl ActivityState {
     /// Writes the peers' activity of some functions into the registry.
     fn publish(&self, remote: &mut RemoteActivity, changed: &BTreeSet<FunctionId>) {
         let view = self.registry.view();
+        let standing = self.registry.store_standing();
         for function in changed.iter().filter_map(|id| view.function(id)) {
             let example = remote.example(&function.id);
             function.live.examples.report_peers(example);
+
+            let leader_queue = match standing {
+                StoreStanding::Impaired => remote.queue(&function.id),
+                StoreStanding::Follower | StoreStanding::Leader => None,
+            };
+            function.live.publish_leader_queue(leader_queue);
 
             let sum = remote.sum(&function.id);
             let calls = &function.live.calls;
@@ -336,7 +344,8 @@ impl ActivityState {
         let first_call = self.registry.first_call();
         loop {
             let began = clock::now();
-            let scan = self.local.lock().scan(&self.registry.view());
+            let standing = self.registry.store_standing();
+            let scan = self.local.lock().scan(&self.registry.view(), standing);
             send_if_changed(versions, scan.version);
 
             // Idle functions announce their next call themselves; other changes need a scan.

@@ -62,6 +62,8 @@ pub struct Live {
     /// State of the pods' guards, and denied callers.
     pub protection: Protection,
     queue: Mutex<QueueCounts>,
+    /// The counts of the store's leader, while this gateway's own store has a problem.
+    leader_queue: Mutex<Option<QueueCounts>>,
     awaited_pods: Mutex<BTreeSet<u64>>,
     triggers: Mutex<Arc<TriggerResult>>,
     decision: Mutex<Arc<Decision>>,
@@ -162,7 +164,18 @@ impl Live {
 
     /// Returns the function's queued requests.
     pub fn queue(&self) -> QueueCounts {
+        let of_leader = *self.leader_queue.lock();
+        of_leader.unwrap_or_else(|| self.local_queue())
+    }
+
+    /// Returns the function's queued requests according to this gateway's store.
+    pub fn local_queue(&self) -> QueueCounts {
         *self.queue.lock()
+    }
+
+    /// Sets the counts of a peer that take the place of [`Self::local_queue`].
+    pub fn publish_leader_queue(&self, counts: Option<QueueCounts>) {
+        *self.leader_queue.lock() = counts;
     }
 
     /// Replaces the queue worker's counts, and returns the previous ones.

@@ -26,6 +26,7 @@ use crate::hosts;
 use crate::listing::Listing;
 use crate::live::Live;
 use crate::start::StartPhase;
+use crate::usage::StoreStanding;
 use crate::view::{Endpoint, Function, View};
 use crate::waits::{UnsentWaits, WorkloadWait};
 
@@ -51,6 +52,7 @@ pub struct Registry {
     /// The waits to report to the other gateways.
     pub unsent_waits: UnsentWaits,
     silent_peers: ArcSwap<BTreeMap<Arc<str>, Instant>>,
+    store_standing: Mutex<StoreStanding>,
     service_ports: watch::Sender<BTreeMap<u16, ServiceTarget>>,
     entries: Mutex<Entries>,
     view: ArcSwap<View>,
@@ -98,6 +100,7 @@ impl Registry {
         Arc::new(Self {
             agents: NodeAgents::default(),
             silent_peers: ArcSwap::default(),
+            store_standing: Mutex::default(),
             service_ports: watch::Sender::default(),
             permits: PermitSharing::default(),
             unsent_waits: UnsentWaits::default(),
@@ -152,6 +155,16 @@ impl Registry {
         let count = usize::try_from(current - previous).ok()?;
         let first = entries.changed.len().checked_sub(count)?;
         Some(entries.changed.range(first..).cloned().collect())
+    }
+
+    /// Returns the value of the last [`Self::set_store_standing`].
+    pub fn store_standing(&self) -> StoreStanding {
+        *self.store_standing.lock()
+    }
+
+    /// Records whether this gateway's counts of queued requests can be trusted.
+    pub fn set_store_standing(&self, standing: StoreStanding) {
+        *self.store_standing.lock() = standing;
     }
 
     /// Sets the namespaces whose functions have all been published. A new registry covers all.

@@ -1,5 +1,6 @@
 //! The use of a function at one moment, which is the input of scaling. Pure.
 
+use slimfaas_model::codec::record;
 use slimfaas_model::service::DirectConnections;
 use slimfaas_model::stats::Work;
 use slimfaas_platform::clock::Tick;
@@ -42,19 +43,33 @@ pub struct GatewayCalls {
     pub peer_work: Work,
 }
 
-/// The queued requests of one function, on all gateways.
+record! {
+    /// The queued requests of one function, on all gateways.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    pub struct QueueCounts {
+        /// Requests that keep the function awake: those that are ready, running, accepted or waiting.
+        pub pending: u32,
+        /// Requests that are ready for delivery.
+        pub ready: u32,
+        /// The part of `ready` that more replicas could serve now. The rest is held back by the queue.
+        pub deliverable: u32,
+        /// Requests with an attempt in flight.
+        pub running: u32,
+        /// Requests that a replica has answered with 202, and that await their completion report.
+        pub accepted: u32,
+        /// Requests that wait for a retry.
+        pub waiting: u32,
+    }
+}
+
+/// The part that a gateway's store plays in counting queued requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct QueueCounts {
-    /// Requests that keep the function awake: those that are ready, running, accepted or waiting.
-    pub pending: u32,
-    /// Requests that are ready for delivery.
-    pub ready: u32,
-    /// The part of `ready` that more replicas could serve now. The rest is held back by the queue.
-    pub deliverable: u32,
-    /// Requests with an attempt in flight.
-    pub running: u32,
-    /// Requests that a replica has answered with 202, and that await their completion report.
-    pub accepted: u32,
-    /// Requests that wait for a retry.
-    pub waiting: u32,
+pub enum StoreStanding {
+    /// The store may be behind or closed, so the counts of its leader apply.
+    #[default]
+    Impaired,
+    /// The store's own counts are current.
+    Follower,
+    /// The store has the latest counts, and peers are told of them.
+    Leader,
 }

@@ -10,9 +10,10 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::stats::Work;
 use slimfaas_model::status::WakingRequest;
 use slimfaas_platform::clock::Tick;
+use slimfaas_registry::usage::QueueCounts;
 
 /// Maximum number of functions in one digest; keeps it below the size limit of a call.
-pub(crate) const FUNCTIONS_MAX: usize = 1000;
+pub(crate) const FUNCTIONS_MAX: usize = 900;
 
 record! {
     #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,6 +55,8 @@ record! {
         pub example: Option<UseExample>,
         /// Time at which a browser last waited for a page, in Unix milliseconds.
         pub browser_waited_at: u64,
+        /// The function's backlog, if it has one and the sender leads the store.
+        pub queue: Option<QueueCounts>,
     }
 }
 
@@ -62,7 +65,7 @@ impl Digest {
     pub(crate) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let digest = Self::from_row(bytes)?;
         if digest.functions.len() > FUNCTIONS_MAX {
-            return Err(DecodeError("has more than 1000 functions"));
+            return Err(DecodeError("has more than 900 functions"));
         }
         Ok(digest)
     }
@@ -92,6 +95,7 @@ mod tests {
             waking_request: None,
             example: None,
             browser_waited_at: 0,
+            queue: None,
         }
     }
 
@@ -136,13 +140,18 @@ mod tests {
             waking_request: Some(WakingRequest::new(9, "G")),
             example: Some(UseExample::new(UseState::Open, 8, "R", "")),
             browser_waited_at: 6,
+            queue: Some(QueueCounts {
+                pending: 4,
+                ready: 3,
+                ..QueueCounts::default()
+            }),
             ..function("a", "f", 300, 1, 0)
         };
         let bytes = [
             &[0, 0, 0, 0, 0, 0, 0, 7, 1, 0xad, 2, 1, 1, 1, 0, 2][..],
             &[1, b'a', 1, b'f', 0xac, 2, 1, 0, 5, 0xac, 2, 1, 9, 1, b'G'],
-            &[1, 1, 8, 1, b'R', 0, 6],
-            &[1, b'a', 1, b'g', 0, 0, 2, 0, 0, 0, 0, 0],
+            &[1, 1, 8, 1, b'R', 0, 6, 1, 4, 3, 0, 0, 0, 0],
+            &[1, b'a', 1, b'g', 0, 0, 2, 0, 0, 0, 0, 0, 0],
         ]
         .concat();
         let both = first_part(vec![busy, function("a", "g", 0, 0, 2)]);
@@ -154,7 +163,7 @@ mod tests {
         let bytes = [
             &[0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 1, b'a', 200, 1],
             long.as_bytes(),
-            &[0; 8],
+            &[0; 9],
         ]
         .concat();
         assert_eq!(digest.to_row(), bytes);
@@ -181,7 +190,7 @@ mod tests {
         check(&[&empty[..], &[0]].concat(), "trailing bytes");
 
         let too_many = changes(vec![function("a", "f", 0, 0, 0); FUNCTIONS_MAX + 1]);
-        check(&too_many.to_row(), "more than 1000");
+        check(&too_many.to_row(), "more than 900");
         check(&with(&[0xe9, 0x07]), "ends too early");
         check(&with(&[0xff; 10]), "number");
         check(&with(&[1, 1, 0xff, 1, b'f', 0, 0, 0]), "UTF-8");
@@ -204,6 +213,14 @@ mod tests {
             largest.waking_request = Some(WakingRequest::new(u64::MAX, &name));
             largest.example = Some(UseExample::new(UseState::Ended, u64::MAX, &name, &name));
             largest.browser_waited_at = u64::MAX;
+            largest.queue = Some(QueueCounts {
+                pending: u32::MAX,
+                ready: u32::MAX,
+                deliverable: u32::MAX,
+                running: u32::MAX,
+                accepted: u32::MAX,
+                waiting: u32::MAX,
+            });
             functions.push(largest);
         }
 

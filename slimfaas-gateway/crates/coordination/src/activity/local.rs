@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use slimfaas_model::function::FunctionId;
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_registry::live::Live;
+use slimfaas_registry::usage::StoreStanding;
 use slimfaas_registry::view::View;
 
 use crate::activity::digest::{FUNCTIONS_MAX, FunctionActivity, Scope};
@@ -43,13 +44,13 @@ enum Scanned {
 
 impl LocalActivity {
     /// Reads all functions, and gives those that have changed a new version.
-    pub(super) fn scan(&mut self, view: &View) -> ActivityScan {
+    pub(super) fn scan(&mut self, view: &View, standing: StoreStanding) -> ActivityScan {
         self.functions.retain(|id, _| view.function(id).is_some());
 
         let version = self.version + 1;
         let mut idle = true;
         for function in view.iter() {
-            match self.scan_function(&function.id, &function.live) {
+            match self.scan_function(&function.id, &function.live, standing) {
                 Scanned::Changed(activity) => {
                     let versioned = VersionedActivity { activity, version };
                     self.functions.insert(function.id.clone(), versioned);
@@ -67,8 +68,8 @@ impl LocalActivity {
         }
     }
 
-    fn scan_function(&self, id: &FunctionId, live: &Live) -> Scanned {
-        let activity = read(id, live);
+    fn scan_function(&self, id: &FunctionId, live: &Live, standing: StoreStanding) -> Scanned {
+        let activity = read(id, live, standing);
         if self.is_new(&activity) {
             return Scanned::Changed(activity);
         }
@@ -78,7 +79,7 @@ impl LocalActivity {
 
         // A call just before the subscription is not announced, so the counters are read again.
         live.calls.await_first_call();
-        let activity = read(id, live);
+        let activity = read(id, live, standing);
         if self.is_new(&activity) {
             Scanned::Changed(activity)
         } else {
@@ -122,8 +123,12 @@ impl LocalActivity {
     }
 }
 
-fn read(id: &FunctionId, live: &Live) -> FunctionActivity {
+fn read(id: &FunctionId, live: &Live, standing: StoreStanding) -> FunctionActivity {
+    let queue = live.local_queue();
+    let reports_queue = standing == StoreStanding::Leader && queue.pending > 0;
+
     FunctionActivity {
+        queue: reports_queue.then_some(queue),
         id: id.clone(),
         called: live.calls.last_local_call(),
         in_flight: live.calls.in_flight.get(),
@@ -138,7 +143,7 @@ fn read(id: &FunctionId, live: &Live) -> FunctionActivity {
 }
 
 fn is_busy(activity: &FunctionActivity) -> bool {
-    activity.in_flight > 0 || activity.waiting > 0
+    activity.in_flight > 0 || activity.waiting > 0 || activity.queue.is_some()
 }
 
 #[cfg(test)]
@@ -202,7 +207,7 @@ mod tests {
         let b = &view.route("b").unwrap().live.calls;
         let mut local = LocalActivity::default();
 
-        assert_eq!(local.scan(&view), idle(0));
+        assert_eq!(local.scan(&view, StoreStanding::Follower), idle(0));
         let whole = Scope::FullReport {
             first: true,
             last: true,
@@ -211,15 +216,15 @@ mod tests {
 
         a.note_call(Tick(5));
         a.in_flight.enter();
-        assert_eq!(local.scan(&view), active(1));
-        assert_eq!(local.scan(&view), active(1));
+        assert_eq!(local.scan(&view, StoreStanding::Follower), active(1));
+        assert_eq!(local.scan(&view, StoreStanding::Follower), active(1));
         assert_eq!(names(&local, Some(0)), ["a"]);
         assert!(names(&local, Some(1)).is_empty());
 
         a.in_flight.leave();
         b.note_call(Tick(6));
-        assert_eq!(local.scan(&view), active(2));
-        assert_eq!(local.scan(&view), idle(2));
+        assert_eq!(local.scan(&view, StoreStanding::Follower), active(2));
+        assert_eq!(local.scan(&view, StoreStanding::Follower), idle(2));
         assert_eq!(names(&local, Some(1)), ["a", "b"]);
         assert_eq!(names(&local, None), ["a", "b"]);
 
@@ -230,10 +235,13 @@ mod tests {
             waiting: 3,
             ..PeerCalls::default()
         });
-        assert_eq!(local.scan(&view), idle(2));
+        assert_eq!(local.scan(&view, StoreStanding::Follower), idle(2));
 
         registry.remove(&FunctionId::new("demo", "a"));
-        assert_eq!(local.scan(&registry.view()), idle(2));
+        assert_eq!(
+            local.scan(&registry.view(), StoreStanding::Follower),
+            idle(2)
+        );
         assert_eq!(names(&local, None), ["b"]);
     }
 
@@ -247,7 +255,7 @@ mod tests {
         }
 
         let mut local = LocalActivity::default();
-        local.scan(&registry.view());
+        local.scan(&registry.view(), StoreStanding::Follower);
 
         let first = Scope::FullReport {
             first: true,

@@ -11,6 +11,7 @@ use slimfaas_model::net::peer::{NOWHERE, Peer};
 use slimfaas_model::stats::Work;
 use slimfaas_model::time::duration::millis;
 use slimfaas_platform::clock::{Instant, Tick};
+use slimfaas_registry::usage::QueueCounts;
 
 use crate::activity::digest::{Digest, FunctionActivity, Scope};
 
@@ -151,6 +152,17 @@ impl RemoteActivity {
             sum.waiting = sum.waiting.saturating_add(function.reported.waiting);
         }
         sum
+    }
+
+    /// Returns the function's backlog according to the store's leader. A former leader may still
+    /// have a report, so the latest one counts.
+    pub(super) fn queue(&self, id: &FunctionId) -> Option<QueueCounts> {
+        let reports = self.0.values().filter_map(|peer| {
+            let counts = peer.functions.get(id)?.reported.queue?;
+            Some((peer.last_digest, counts))
+        });
+        let (_, counts) = reports.max_by_key(|(received, _)| *received)?;
+        Some(counts)
     }
 
     /// Returns the most relevant call of the function on any peer.
@@ -375,6 +387,7 @@ mod tests {
             waking_request: None,
             example: None,
             browser_waited_at: 0,
+            queue: None,
         });
 
         Digest {

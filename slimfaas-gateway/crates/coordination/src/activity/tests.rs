@@ -9,6 +9,7 @@ use slimfaas_peer::key::{KeySource, Keys};
 use slimfaas_peer::stats::PeerCallOutcome;
 use slimfaas_registry::FunctionReport;
 use slimfaas_registry::live::Live;
+use slimfaas_registry::usage::QueueCounts;
 
 use super::*;
 
@@ -229,6 +230,33 @@ async fn shares_activity_until_the_gateway_is_gone() {
     })
     .await;
     assert_eq!(three.stats.silent_peers(), 0);
+}
+
+#[tokio::test]
+async fn only_a_gateway_with_an_impaired_store_counts_the_backlog_of_the_leader() {
+    let [leader, follower, impaired] = ["one", "two", "three"].map(member);
+    for (member, standing, pending) in [
+        (&leader, StoreStanding::Leader, 50),
+        (&follower, StoreStanding::Follower, 70),
+        (&impaired, StoreStanding::Impaired, 0),
+    ] {
+        member.registry.set_store_standing(standing);
+        member.live("f").publish_queue(QueueCounts {
+            pending,
+            ..QueueCounts::default()
+        });
+    }
+    let pending = |member: &Member| member.live("f").queue().pending;
+
+    introduce(&[&leader, &follower, &impaired]);
+    until("all have reported", || {
+        *follower.complete.borrow() && pending(&impaired) == 50
+    })
+    .await;
+    assert_eq!(pending(&follower), 70);
+
+    leader.live("f").publish_queue(QueueCounts::default());
+    until("the backlog is gone", || pending(&impaired) == 0).await;
 }
 
 #[tokio::test]

@@ -21,7 +21,7 @@ use slimfaas_proxy::queued::{Content, Delivered, Delivery, DeliveryDenied, Respo
 use slimfaas_proxy::slot::{CallAttempt, Slot};
 use slimfaas_registry::Registry;
 use slimfaas_registry::pod::{POD_END_GRACE, Pod};
-use slimfaas_registry::usage::QueueCounts;
+use slimfaas_registry::usage::{QueueCounts, StoreStanding};
 use slimfaas_registry::view::Function;
 use slimfaas_registry::wake::Wake;
 use slimfaas_store::bodies::{Bodies, Missing};
@@ -29,7 +29,7 @@ use slimfaas_store::state::queue::call::{CallResponse, ResponseContent};
 use slimfaas_store::state::queue::command::{Assignment, Command, Reply};
 use slimfaas_store::state::queue::function::FunctionQueue;
 use slimfaas_store::state::queue::request::AttemptEnd;
-use slimfaas_store::status::MemberStatus;
+use slimfaas_store::status::{MemberStatus, ProblemKind, StoreProblem};
 use slimfaas_store::{AssignedRequest, Effect, Effects, Role, Store, StoreError};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{AbortHandle, JoinSet};
@@ -120,6 +120,7 @@ impl RunningAttempt {
 struct DemandWatches {
     queues: watch::Receiver<()>,
     role: watch::Receiver<Role>,
+    problems: watch::Receiver<Vec<StoreProblem>>,
     functions: watch::Receiver<u64>,
 }
 
@@ -130,6 +131,7 @@ impl DemandWatches {
             biased;
             changed = self.queues.changed() => changed,
             changed = self.role.changed() => changed,
+            changed = self.problems.changed() => changed,
             changed = self.functions.changed() => changed,
         }
     }
@@ -301,6 +303,7 @@ impl QueueWorker {
         let mut demand_watches = DemandWatches {
             queues: self.store.queue_changes(),
             role: self.store.role(),
+            problems: self.store.problems(),
             functions: self.registry.changes(),
         };
         // Becomes `None` once signaled, so that its branch runs only once.
@@ -530,6 +533,7 @@ impl QueueWorker {
         let changed_ids = self.take_changed_functions();
         let view = Arc::clone(&self.registry.view());
         let is_partitioned = self.is_partitioned_from_peers();
+        self.registry.set_store_standing(self.standing());
 
         for id in changed_ids {
             let function = view.function(&id);
@@ -678,6 +682,25 @@ impl QueueWorker {
             changed.extend(view.iter().map(|function| function.id.clone()));
         }
         changed
+    }
+
+    fn standing(&self) -> StoreStanding {
+        let problems = self.store.problems().borrow().clone();
+        // With these problems, a leader may not know that it has been replaced.
+        let may_be_replaced = problems.iter().any(|problem| {
+            matches!(
+                problem.kind,
+                ProblemKind::DiskStalled | ProblemKind::NoLeader
+            )
+        });
+
+        if self.is_leader && !may_be_replaced {
+            StoreStanding::Leader
+        } else if problems.is_empty() {
+            StoreStanding::Follower
+        } else {
+            StoreStanding::Impaired
+        }
     }
 
     /// Returns whether the peers go on without this node, whose queues may then show requests that
@@ -1034,6 +1057,7 @@ mod tests {
 
     /// A worker beside a store, for the function `f`. It makes no attempts.
     struct TestWorker {
+        registry: Arc<Registry>,
         live: Arc<Live>,
         _running: JoinSet<()>,
         _effects: mpsc::UnboundedSender<Effect>,
@@ -1064,7 +1088,7 @@ mod tests {
                 store: cluster.nodes["a"].store.clone(),
                 bodies: cluster.bodies("a").clone(),
                 memory: Arc::new(BodyMemory::new(0)),
-                registry,
+                registry: Arc::clone(&registry),
                 wake,
                 cores: Vec::new(),
                 stats,
@@ -1075,6 +1099,7 @@ mod tests {
             let mut running = JoinSet::new();
             running.spawn(worker.run(effects, end.clone(), end));
             Self {
+                registry,
                 live,
                 _running: running,
                 _effects: effect_sender,
@@ -1142,6 +1167,19 @@ mod tests {
         let store = &cluster.nodes["a"].store;
         store.propose(Command::Delete(id(7)), WAIT).await.unwrap();
         until("the pod is idle", || !worker.live.awaits_report_from(7)).await;
+    }
+
+    #[tokio::test]
+    async fn publishes_whether_its_store_leads() {
+        let cluster = BodiesCluster::of(&["a", "b", "c"]).await;
+        let store = &cluster.nodes["a"].store;
+        let worker = TestWorker::start(&cluster, Vec::new());
+        let standing = || worker.registry.store_standing();
+        until("it leads", || standing() == StoreStanding::Leader).await;
+
+        store.stand_aside();
+
+        until("it follows", || standing() == StoreStanding::Follower).await;
     }
 
     #[test]

@@ -24,6 +24,7 @@ use slimfaas_config::{Config, Limits, OrchestratorConfig};
 use slimfaas_coordination::{PeerServices, SleepRequests};
 use slimfaas_dispatch::backlog::StoreBacklog;
 use slimfaas_dispatch::jobs::worker::JobsWorker;
+use slimfaas_dispatch::queue::deleted_namespaces;
 use slimfaas_model::access::callback::CallbackNetworks;
 use slimfaas_orchestrator::logs::{self, LogStreamer};
 use slimfaas_peer::BindError;
@@ -482,6 +483,14 @@ impl Foundation {
         self.spawn_observers(tasks, signals);
 
         let source = self.source;
+        // The subscription precedes the watches, so that it misses no deletion.
+        if let (Some(store), Some(deletions)) = (&store, source.orchestrator.deleted_namespaces()) {
+            let orchestrator = Arc::clone(&source.orchestrator);
+            let end = signals.control.named("deleted-namespaces");
+            let worker = deleted_namespaces::run(store.clone(), orchestrator, deletions, end);
+            tasks.spawn("deleted-namespaces", worker);
+        }
+
         let end = signals.control.named("cluster");
         tasks.spawn("cluster", (source.worker)(self.readiness.clone(), end));
 

@@ -277,6 +277,10 @@ fn serve(mut stream: TcpStream, state: &Mutex<State>) -> Result<()> {
             Response::new(200, serde_json::from_slice(&request.body)?)
         } else if targets_one_secret {
             state.serve_secret(&request, last_segment)?
+        } else if parent == "/api/v1/namespaces"
+            && let Some(namespace) = state.find("namespaces", &last_segment.into())
+        {
+            Response::new(200, namespace.clone())
         } else if let Some(kind) = listable_resource(last_segment) {
             Response::new(200, state.list(kind, query))
         } else {
@@ -389,9 +393,9 @@ impl State {
         json!({"apiVersion": "v1", "kind": "List", "metadata": metadata, "items": items})
     }
 
-    fn find_secret(&self, name: &Value) -> Option<&Value> {
-        self.objects("secrets")
-            .find(|secret| secret["metadata"]["name"] == *name)
+    fn find(&self, kind: &str, name: &Value) -> Option<&Value> {
+        self.objects(kind)
+            .find(|object| object["metadata"]["name"] == *name)
     }
 
     /// Reads the Secret `name`, or writes the one in the request's body.
@@ -401,7 +405,7 @@ impl State {
         }
 
         if request.method == "GET" {
-            return match self.find_secret(&name.into()) {
+            return match self.find("secrets", &name.into()) {
                 Some(secret) => Ok(Response::new(200, secret.clone())),
                 None => Ok(Response::failure(404, "NotFound", "there is none")),
             };
@@ -409,7 +413,7 @@ impl State {
 
         let mut secret: Value = serde_json::from_slice(&request.body)?;
         if request.method == "POST" {
-            if self.find_secret(&secret["metadata"]["name"]).is_some() {
+            if self.find("secrets", &secret["metadata"]["name"]).is_some() {
                 return Ok(Response::failure(409, "AlreadyExists", "there is one"));
             }
             secret["metadata"]["uid"] = self.version.to_string().into();

@@ -1,6 +1,7 @@
 //! The boundary between namespaces on a cluster-wide gateway. A fake API server lists pods
 //! with loopback addresses.
 
+mod deleted_namespaces;
 mod plain_names;
 
 use std::net::Ipv4Addr;
@@ -40,7 +41,8 @@ struct Installation {
     gateway: Gateway,
     api: ApiServer,
     next_host: u8,
-    _dir: Scratch,
+    /// The directories of the files that the gateway reads.
+    files: Vec<Scratch>,
 }
 
 fn pod(namespace: &str, kind: &str, owner: &str, host: u8) -> Value {
@@ -98,7 +100,7 @@ impl Installation {
             gateway: gateway.start_ready()?,
             api,
             next_host: 30,
-            _dir: dir,
+            files: vec![dir],
         })
     }
 

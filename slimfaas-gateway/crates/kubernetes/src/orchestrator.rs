@@ -16,6 +16,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use futures::future::{BoxFuture, TryFutureExt};
+use k8s_openapi::api::core::v1::Namespace;
+use kube::Api;
 use slimfaas_ebpf::contract::NameDigest;
 use slimfaas_kube_objects::object::{JOB, PodOwner};
 use slimfaas_kube_objects::pod::PodFacts;
@@ -26,13 +28,15 @@ use slimfaas_model::net::client::Tenant;
 use slimfaas_model::spec::Dependency;
 use slimfaas_orchestrator::logs::{LogError, LogStream, ReplicaLog};
 use slimfaas_orchestrator::{
-    Orchestrator, OrchestratorFuture, RemovalOrder, ScaleError, Scaling, WishHandler,
+    DeletedNamespace, NameUse, Orchestrator, OrchestratorFuture, RemovalOrder, ScaleError, Scaling,
+    WishHandler,
 };
 use slimfaas_platform::clock;
 use slimfaas_platform::clock::Tick;
 use slimfaas_platform::metrics::{Instruments, KeyValue, function_labels};
 use slimfaas_registry::view::Function;
 use slimfaas_registry::{CallerIndex, IdentityIndex, PeerPod, PolicyQuery, PolicyVerdict};
+use tokio::sync::broadcast;
 
 use crate::gateways::savings;
 use crate::index::gateways::ThisGateway;
@@ -75,6 +79,32 @@ impl Orchestrator for KubeOrchestrator {
 
     fn namespace_uid(&self, name: &str) -> Option<Arc<str>> {
         self.index().namespaces.uids.get(name).cloned()
+    }
+
+    fn deleted_namespaces(&self) -> Option<broadcast::Receiver<DeletedNamespace>> {
+        Some(self.deleted_namespaces.subscribe())
+    }
+
+    fn read_name_use<'a>(
+        &'a self,
+        deleted: &'a DeletedNamespace,
+    ) -> OrchestratorFuture<'a, io::Result<NameUse>> {
+        Box::pin(async move {
+            let api = Api::<Namespace>::all(self.clients.background.clone());
+            let found = self.request(api.get_opt(&deleted.name)).await;
+            let Some(Namespace { metadata, .. }) = found.map_err(io::Error::other)? else {
+                return Ok(NameUse::Free);
+            };
+            if metadata.uid.as_deref() == Some(&deleted.uid) {
+                return Ok(NameUse::Unchanged);
+            }
+
+            let created = metadata.creation_timestamp;
+            let created_ms = created.map_or(0, |time| time.0.as_millisecond());
+            Ok(NameUse::Reused {
+                created_ms: u64::try_from(created_ms).unwrap_or(0),
+            })
+        })
     }
 
     fn removal_order(&self, function: &Function, scaling: &Scaling) -> Option<RemovalOrder> {

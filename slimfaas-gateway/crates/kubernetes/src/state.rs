@@ -24,10 +24,11 @@ use slimfaas_kube_objects::workload::Workload;
 use slimfaas_model::function::{CustomKind, FunctionId};
 use slimfaas_model::net::peer::{DesiredNodes, Peer, StoreRecord};
 use slimfaas_model::plan::{AgentSupport, ServiceSupport};
+use slimfaas_orchestrator::DeletedNamespace;
 use slimfaas_platform::clock::Instant;
 use slimfaas_registry::Registry;
 use slimfaas_registry::listing::Listing;
-use tokio::sync::watch;
+use tokio::sync::{broadcast, watch};
 
 use self::switch_inbox::SwitchInbox;
 use crate::consent::NamespaceConsent;
@@ -46,6 +47,9 @@ use crate::trial::Connect;
 
 /// The Lease's name where the gateway is not run by a workload.
 const LEASE: &str = "slimfaas";
+
+/// Deletions of namespaces that may wait for their subscriber. Older ones are dropped.
+const DELETIONS_MAX: usize = 1024;
 
 /// Configuration of a [`KubeOrchestrator`].
 pub struct KubeOptions {
@@ -135,6 +139,7 @@ pub struct KubeOrchestrator {
     pub(crate) is_leader: watch::Sender<bool>,
     pub(crate) is_only_gateway: watch::Sender<bool>,
     pub(crate) is_view_stale: watch::Sender<bool>,
+    pub(crate) deleted_namespaces: broadcast::Sender<DeletedNamespace>,
 }
 
 impl KubeOrchestrator {
@@ -194,6 +199,7 @@ impl KubeOrchestrator {
             // Matches the empty list of `peers`.
             is_only_gateway: watch::Sender::new(true),
             is_view_stale: watch::Sender::new(false),
+            deleted_namespaces: broadcast::Sender::new(DELETIONS_MAX),
         })
     }
 

@@ -27,6 +27,7 @@ use slimfaas_model::net::peer::RecordedStore;
 use slimfaas_model::plan::{Conflict, FunctionPlan, Mesh};
 use slimfaas_model::problem::Problem;
 use slimfaas_model::scaling::workload::RESTORE_NOTICE;
+use slimfaas_orchestrator::DeletedNamespace;
 use slimfaas_platform::clock::Instant;
 use slimfaas_platform::readiness::ReadinessBlocker;
 use slimfaas_platform::workers::{replace_if_changed, send_if_changed};
@@ -81,6 +82,8 @@ struct KubeWorker {
     probes: RunningProbes,
     /// Problems that were already published as Events, by workload.
     announced: BTreeMap<Uid, Vec<Problem>>,
+    /// The names of all Namespaces. One that is no longer served may still have stored calls.
+    namespace_names: BTreeMap<Uid, Arc<str>>,
     resizer: Resizer,
     thaws: ThawMonitor,
     end: drain::Watch,
@@ -263,6 +266,7 @@ impl KubeWorker {
             unpublished: Unpublished::default(),
             tasks: JoinSet::new(),
             announced: BTreeMap::new(),
+            namespace_names: BTreeMap::new(),
             probes,
             end,
         }
@@ -490,6 +494,8 @@ impl KubeWorker {
 
     fn apply_namespace(&mut self, facts: NamespaceFacts) {
         let namespace = facts.name;
+        self.namespace_names
+            .insert(Uid::clone(&facts.uid), Arc::clone(&namespace));
         self.kube
             .index_mut()
             .policies
@@ -563,6 +569,17 @@ impl KubeWorker {
         self.unpublished.namespaces_changed = true;
     }
 
+    fn announce_deletion(&mut self, namespace: &Uid) {
+        if let Some((uid, name)) = self.namespace_names.remove_entry(namespace) {
+            // A gateway without a store has no subscriber.
+            let _ = self.kube.deleted_namespaces.send(DeletedNamespace {
+                name,
+                uid,
+                seen_at: clock::now(),
+            });
+        }
+    }
+
     fn apply_notice(&mut self, kind: WatchedKind, notice: WatchNotice) {
         match notice {
             WatchNotice::Gone(uid) => self.remove(kind, &uid),
@@ -579,6 +596,7 @@ impl KubeWorker {
             WatchedKind::Namespace => {
                 kube.index_mut().policies.remove_namespace(uid);
                 self.remove_namespace(uid);
+                self.announce_deletion(uid);
             }
             WatchedKind::Workloads(_) => {
                 self.announced.remove(uid);

@@ -10,5 +10,6 @@ mod scaling;
 pub mod seen_runs;
 
 pub use scaling::{
-    Orchestrator, OrchestratorFuture, RemovalOrder, ScaleError, Scaling, WishHandler,
+    DeletedNamespace, NameUse, Orchestrator, OrchestratorFuture, RemovalOrder, ScaleError, Scaling,
+    WishHandler,
 };

@@ -9,13 +9,40 @@ use futures::future::BoxFuture;
 use slimfaas_model::failure::StartFailure;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::scaling::wish::WishVerb;
+use slimfaas_platform::clock::Instant;
 use slimfaas_platform::metrics::Instruments;
 use slimfaas_registry::view::Function;
+use tokio::sync::broadcast;
 
 use crate::logs::{LogError, LogStream, ReplicaLog};
 
 /// A boxed future of an [`Orchestrator`]'s method; none of them is on a request's path.
 pub type OrchestratorFuture<'a, T> = BoxFuture<'a, T>;
+
+/// A namespace that has left this gateway's view of the cluster.
+#[derive(Clone, Debug)]
+pub struct DeletedNamespace {
+    /// Name of the namespace.
+    pub name: Arc<str>,
+    /// Its value of [`Orchestrator::namespace_uid`].
+    pub uid: Arc<str>,
+    /// Time at which the gateway saw the deletion, which may have happened much earlier.
+    pub seen_at: Instant,
+}
+
+/// The present use of the name of a [`DeletedNamespace`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NameUse {
+    /// No namespace has the name.
+    Free,
+    /// Another namespace has it.
+    Reused {
+        /// Creation time of that namespace, in Unix milliseconds.
+        created_ms: u64,
+    },
+    /// The namespace still exists: the view was wrong.
+    Unchanged,
+}
 
 /// Serves users through the orchestrator. `members` are those of a group, or a single function.
 pub trait WishHandler: Sync {
@@ -76,6 +103,19 @@ pub trait Orchestrator: Send + Sync + 'static {
     /// Returns the id that tells a namespace from an earlier one of the same name.
     fn namespace_uid(&self, _name: &str) -> Option<Arc<str>> {
         None
+    }
+
+    /// Subscribes to the deletions of namespaces that this gateway sees from now on.
+    fn deleted_namespaces(&self) -> Option<broadcast::Receiver<DeletedNamespace>> {
+        None
+    }
+
+    /// Asks the orchestrator what has become of the name of a namespace. No cache answers.
+    fn read_name_use<'a>(
+        &'a self,
+        _deleted: &'a DeletedNamespace,
+    ) -> OrchestratorFuture<'a, io::Result<NameUse>> {
+        Box::pin(std::future::ready(Ok(NameUse::Unchanged)))
     }
 
     /// Returns which pods a scale-down would remove, so that the scaler can drain them first.

@@ -129,21 +129,23 @@ impl Store {
     }
 
     /// Reads up to `max` requests of all functions, in id order from `from` on. Returns those of
-    /// `function`, and the start of the next page.
+    /// `functions`, and the start of the next page.
     ///
     /// # Errors
     ///
     /// [`StoreError::Unavailable`] if the state cannot be read.
     pub fn requests(
         &self,
-        function: &FunctionId,
+        functions: &[FunctionId],
         from: RequestId,
         max: usize,
     ) -> Result<(Vec<RequestRecord>, Option<RequestId>), StoreError> {
         let mut page = Vec::new();
-        let Some(number) = self.function_number(function) else {
+        let numbers = functions.iter().filter_map(|id| self.function_number(id));
+        let numbers: BTreeSet<u64> = numbers.collect();
+        if numbers.is_empty() {
             return Ok((page, None));
-        };
+        }
 
         self.read(|image| {
             let rows = plan::rows_from::<QueuedRequest>(image, StateTable::QueuedRequests, &from);
@@ -152,7 +154,7 @@ impl Store {
                 if position == max {
                     return Ok((page, Some(id)));
                 }
-                if queued.function == number {
+                if numbers.contains(&queued.function) {
                     page.extend(self.with_function(id, queued));
                 }
             }

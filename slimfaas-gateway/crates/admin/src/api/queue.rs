@@ -359,7 +359,8 @@ impl QueueHandler<'_> {
         while let Some(from) = next_page {
             let (page, next) = self
                 .read(move |store, function| {
-                    let page = store.requests(function, from, BATCH_SIZE as usize);
+                    let functions = std::slice::from_ref(function);
+                    let page = store.requests(functions, from, BATCH_SIZE as usize);
                     page.map_err(store_rejection)
                 })
                 .await?;

@@ -20,7 +20,7 @@ const EXPIRE_AFTER: Duration = Duration::from_secs(24 * 3600);
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Maximum number of requests that one command changes, so that no log entry takes long to apply.
-const BATCH: u32 = 1000;
+pub(super) const BATCH: u32 = 1000;
 
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -57,7 +57,11 @@ fn removed(store: &Store, registry: &Registry) -> BTreeSet<FunctionId> {
 }
 
 async fn expire(store: &Store, function: &FunctionId) {
-    match expire_all(store, function).await {
+    let command = Command::Expire {
+        function: function.clone(),
+        max: BATCH,
+    };
+    match repeat(store, command).await {
         Ok(calls) => tracing::warn!(
             %function,
             calls,
@@ -71,22 +75,18 @@ async fn expire(store: &Store, function: &FunctionId) {
     }
 }
 
-async fn expire_all(store: &Store, function: &FunctionId) -> Result<u64, StoreError> {
-    let mut calls = 0;
-    loop {
-        let command = Command::Expire {
-            function: function.clone(),
-            max: BATCH,
-        };
-        let Reply::Changed { count, more } = store.propose(command, PROPOSE_TIMEOUT).await? else {
-            return Ok(calls);
-        };
-
-        calls += u64::from(count);
+/// Proposes a bulk command until it has nothing left to do. Returns the number of changed items.
+pub(super) async fn repeat(store: &Store, command: Command) -> Result<u64, StoreError> {
+    let mut changed = 0;
+    while let Reply::Changed { count, more } =
+        store.propose(command.clone(), PROPOSE_TIMEOUT).await?
+    {
+        changed += u64::from(count);
         if !more {
-            return Ok(calls);
+            break;
         }
     }
+    Ok(changed)
 }
 
 #[cfg(test)]

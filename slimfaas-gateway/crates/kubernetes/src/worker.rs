@@ -82,8 +82,9 @@ struct KubeWorker {
     probes: RunningProbes,
     /// Problems that were already published as Events, by workload.
     announced: BTreeMap<Uid, Vec<Problem>>,
-    /// The names of all Namespaces. One that is no longer served may still have stored calls.
-    namespace_names: BTreeMap<Uid, Arc<str>>,
+    /// The Namespaces that are being deleted, served or not. One that vanishes without this step may
+    /// have been lost in a restore of etcd.
+    terminating_namespaces: BTreeMap<Uid, Arc<str>>,
     resizer: Resizer,
     thaws: ThawMonitor,
     end: drain::Watch,
@@ -266,7 +267,7 @@ impl KubeWorker {
             unpublished: Unpublished::default(),
             tasks: JoinSet::new(),
             announced: BTreeMap::new(),
-            namespace_names: BTreeMap::new(),
+            terminating_namespaces: BTreeMap::new(),
             probes,
             end,
         }
@@ -494,8 +495,13 @@ impl KubeWorker {
 
     fn apply_namespace(&mut self, facts: NamespaceFacts) {
         let namespace = facts.name;
-        self.namespace_names
-            .insert(Uid::clone(&facts.uid), Arc::clone(&namespace));
+        if facts.is_terminating {
+            self.terminating_namespaces
+                .insert(Uid::clone(&facts.uid), Arc::clone(&namespace));
+        } else {
+            self.terminating_namespaces.remove(&facts.uid);
+        }
+
         self.kube
             .index_mut()
             .policies
@@ -570,7 +576,7 @@ impl KubeWorker {
     }
 
     fn announce_deletion(&mut self, namespace: &Uid) {
-        if let Some((uid, name)) = self.namespace_names.remove_entry(namespace) {
+        if let Some((uid, name)) = self.terminating_namespaces.remove_entry(namespace) {
             // A gateway without a store has no subscriber.
             let _ = self.kube.deleted_namespaces.send(DeletedNamespace {
                 name,

@@ -19,7 +19,7 @@ use crate::logs::{LogError, LogStream, ReplicaLog};
 /// A boxed future of an [`Orchestrator`]'s method; none of them is on a request's path.
 pub type OrchestratorFuture<'a, T> = BoxFuture<'a, T>;
 
-/// A namespace that has left this gateway's view of the cluster.
+/// A namespace that this gateway has seen terminate and disappear.
 #[derive(Clone, Debug)]
 pub struct DeletedNamespace {
     /// Name of the namespace.

@@ -2,8 +2,8 @@
 //! owner of that name would receive the calls, with their credentials.
 //!
 //! Only a deletion that the gateway has seen counts. A namespace that is merely absent, or younger
-//! than its calls, is normal after a restore in a new cluster. Every gateway does the same work, so
-//! none needs to take it over from another.
+//! than its calls, is normal after a restore of etcd or in a new cluster. Every gateway does the same
+//! work, so none needs to take it over from another.
 
 use std::io;
 use std::sync::Arc;
@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
+use slimfaas_model::time::duration::millis;
 use slimfaas_orchestrator::{DeletedNamespace, NameUse, Orchestrator};
 use slimfaas_platform::{clock, drain};
 use slimfaas_store::state::queue::command::Command;
@@ -95,11 +96,16 @@ async fn purge(
         return Ok(());
     }
 
-    // This gateway's view may lag, while its peers already accept calls for a new namespace.
+    // This gateway's view may lag, while its peers already accept calls for a new namespace. The
+    // clock of the API server may be ahead, so it never selects a call that followed the deletion.
+    let since_seen = clock::now() - deleted.seen_at;
     let asked_ms = store.time_ms();
+    let seen_ms = asked_ms.saturating_sub(millis(since_seen));
     let before_ms = match orchestrator.read_name_use(deleted).await? {
         NameUse::Free => asked_ms,
-        NameUse::Reused { created_ms } => created_ms.saturating_add(store.clock_ahead_ms()),
+        NameUse::Reused { created_ms } => {
+            seen_ms.min(created_ms.saturating_add(store.clock_ahead_ms()))
+        }
         NameUse::Unchanged => return Ok(()),
     };
     let calls = delete_requests(store, &queues, before_ms).await?;

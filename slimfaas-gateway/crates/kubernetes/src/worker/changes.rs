@@ -161,6 +161,8 @@ pub(crate) struct NamespaceFacts {
     pub(crate) name: Arc<str>,
     pub(crate) uid: Uid,
     pub(crate) labels: CompactLabels,
+    /// True once its deletion has begun.
+    pub(crate) is_terminating: bool,
     /// `None` unless the gateway's options select it: as its own, by its label or by the policy.
     pub(crate) settings: Option<NamespaceSettings>,
 }
@@ -177,6 +179,7 @@ impl NamespaceFacts {
         Box::new(Self {
             uid: metadata.uid.clone().unwrap_or_default().into(),
             labels: CompactLabels::of_namespace(&metadata),
+            is_terminating: metadata.deletion_timestamp.is_some(),
             settings: selection.select(&name, metadata).map(NamespaceSettings::of),
             name,
         })

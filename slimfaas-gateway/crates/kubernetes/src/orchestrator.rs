@@ -28,7 +28,7 @@ use slimfaas_model::net::client::Tenant;
 use slimfaas_model::spec::Dependency;
 use slimfaas_orchestrator::logs::{LogError, LogStream, ReplicaLog};
 use slimfaas_orchestrator::{
-    DeletedNamespace, NameUse, Orchestrator, OrchestratorFuture, RemovalOrder, ScaleError, Scaling,
+    DeletedNamespace, Orchestrator, OrchestratorFuture, RemovalOrder, ScaleError, Scaling,
     WishHandler,
 };
 use slimfaas_platform::clock;
@@ -85,25 +85,11 @@ impl Orchestrator for KubeOrchestrator {
         Some(self.deleted_namespaces.subscribe())
     }
 
-    fn read_name_use<'a>(
-        &'a self,
-        deleted: &'a DeletedNamespace,
-    ) -> OrchestratorFuture<'a, io::Result<NameUse>> {
+    fn namespace_exists<'a>(&'a self, name: &'a str) -> OrchestratorFuture<'a, io::Result<bool>> {
         Box::pin(async move {
             let api = Api::<Namespace>::all(self.clients.background.clone());
-            let found = self.request(api.get_opt(&deleted.name)).await;
-            let Some(Namespace { metadata, .. }) = found.map_err(io::Error::other)? else {
-                return Ok(NameUse::Free);
-            };
-            if metadata.uid.as_deref() == Some(&deleted.uid) {
-                return Ok(NameUse::Unchanged);
-            }
-
-            let created = metadata.creation_timestamp;
-            let created_ms = created.map_or(0, |time| time.0.as_millisecond());
-            Ok(NameUse::Reused {
-                created_ms: u64::try_from(created_ms).unwrap_or(0),
-            })
+            let found = self.request(api.get_opt(name)).await;
+            Ok(found.map_err(io::Error::other)?.is_some())
         })
     }
 

@@ -576,11 +576,10 @@ impl KubeWorker {
     }
 
     fn announce_deletion(&mut self, namespace: &Uid) {
-        if let Some((uid, name)) = self.terminating_namespaces.remove_entry(namespace) {
+        if let Some(name) = self.terminating_namespaces.remove(namespace) {
             // A gateway without a store has no subscriber.
             let _ = self.kube.deleted_namespaces.send(DeletedNamespace {
                 name,
-                uid,
                 seen_at: clock::now(),
             });
         }

@@ -10,6 +10,6 @@ mod scaling;
 pub mod seen_runs;
 
 pub use scaling::{
-    DeletedNamespace, NameUse, Orchestrator, OrchestratorFuture, RemovalOrder, ScaleError, Scaling,
+    DeletedNamespace, Orchestrator, OrchestratorFuture, RemovalOrder, ScaleError, Scaling,
     WishHandler,
 };

@@ -24,24 +24,8 @@ pub type OrchestratorFuture<'a, T> = BoxFuture<'a, T>;
 pub struct DeletedNamespace {
     /// Name of the namespace.
     pub name: Arc<str>,
-    /// Its value of [`Orchestrator::namespace_uid`].
-    pub uid: Arc<str>,
     /// Time at which the gateway saw the deletion, which may have happened much earlier.
     pub seen_at: Instant,
-}
-
-/// The present use of the name of a [`DeletedNamespace`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NameUse {
-    /// No namespace has the name.
-    Free,
-    /// Another namespace has it.
-    Reused {
-        /// Creation time of that namespace, in Unix milliseconds.
-        created_ms: u64,
-    },
-    /// The namespace still exists: the view was wrong.
-    Unchanged,
 }
 
 /// Serves users through the orchestrator. `members` are those of a group, or a single function.
@@ -110,12 +94,9 @@ pub trait Orchestrator: Send + Sync + 'static {
         None
     }
 
-    /// Asks the orchestrator what has become of the name of a namespace. No cache answers.
-    fn read_name_use<'a>(
-        &'a self,
-        _deleted: &'a DeletedNamespace,
-    ) -> OrchestratorFuture<'a, io::Result<NameUse>> {
-        Box::pin(std::future::ready(Ok(NameUse::Unchanged)))
+    /// Asks the orchestrator whether a namespace of this name exists. No cache answers.
+    fn namespace_exists<'a>(&'a self, _name: &'a str) -> OrchestratorFuture<'a, io::Result<bool>> {
+        Box::pin(std::future::ready(Ok(true)))
     }
 
     /// Returns which pods a scale-down would remove, so that the scaler can drain them first.

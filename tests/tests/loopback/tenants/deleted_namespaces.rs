@@ -7,10 +7,6 @@ use slimfaas_tests::queue::{self, QueueCounts, administer, change};
 
 use super::{EXTERNAL, Installation};
 
-/// Creation times of a namespace, before and after any call of a test.
-const PAST: &str = "2000-01-01T00:00:00Z";
-const FUTURE: &str = "2099-01-01T00:00:00Z";
-
 impl Installation {
     /// Starts a gateway with one queued call for `orders` in both `shop` and `rival`.
     fn with_queued_calls() -> Result<Self> {
@@ -36,10 +32,9 @@ impl Installation {
         Ok(())
     }
 
-    fn add_namespace(&self, name: &str, uid: &str, created: &str) {
-        let metadata = json!({
-            "name": name, "uid": uid, "creationTimestamp": created, "labels": {"served": "yes"},
-        });
+    /// Creates a second namespace with the name `shop`.
+    fn reuse_name(&self) {
+        let metadata = json!({"name": "shop", "uid": "second", "labels": {"served": "yes"}});
         self.api
             .add_object("namespaces", json!({"metadata": metadata}));
     }
@@ -47,11 +42,25 @@ impl Installation {
     /// Deletes the first namespace of this name, in the two steps of an API server.
     fn delete_namespace(&self, name: &str) {
         let metadata = json!({
-            "name": name, "uid": name, "deletionTimestamp": PAST, "labels": {"served": "yes"},
+            "name": name, "uid": name, "deletionTimestamp": "2000-01-01T00:00:00Z",
+            "labels": {"served": "yes"},
         });
         self.api
             .add_object("namespaces", json!({"metadata": metadata}));
         self.api.delete("namespaces", name);
+    }
+
+    /// Deletes a namespace with its function, and waits until its queue is gone. Deletions are
+    /// handled in order, so the gateway has then passed all earlier ones.
+    fn delete_and_wait(&self, name: &str) -> Result<()> {
+        let id = format!("orders.{name}");
+        self.api.delete("deployments", &id);
+        self.delete_namespace(name);
+
+        let path = format!("{id}/queue");
+        self.wait("the queue is gone", || {
+            Ok(administer(self.gateway.address, "GET", &path)?.status == 404)
+        })
     }
 
     fn queued_calls(&self, id: &str) -> Result<usize> {
@@ -65,13 +74,8 @@ fn a_new_namespace_inherits_neither_calls_nor_keys_nor_a_pause() -> Result<()> {
     let installation = Installation::with_queued_calls()?;
     let address = installation.gateway.address;
 
-    installation.api.delete("deployments", "orders.shop");
-    installation.delete_namespace("shop");
-    installation.wait("the queue is gone", || {
-        Ok(administer(address, "GET", "orders.shop/queue")?.status == 404)
-    })?;
-
-    installation.add_namespace("shop", "second", FUTURE);
+    installation.delete_and_wait("shop")?;
+    installation.reuse_name();
     installation.add_sleeping("orders.shop", json!({}))?;
     installation.queue_call("orders.shop", "first")?;
 
@@ -87,15 +91,10 @@ fn a_new_namespace_inherits_neither_calls_nor_keys_nor_a_pause() -> Result<()> {
 fn a_gateway_that_sees_a_deletion_late_keeps_the_calls_of_the_new_namespace() -> Result<()> {
     let installation = Installation::with_queued_calls()?;
 
-    // Only the call for `shop` is younger than its new namespace. Deletions are handled in order.
-    for (name, created) in [("shop", PAST), ("rival", FUTURE)] {
-        installation.add_namespace(name, &format!("second-{name}"), created);
-        installation.delete_namespace(name);
-    }
+    installation.reuse_name();
+    installation.delete_namespace("shop");
+    installation.delete_and_wait("rival")?;
 
-    installation.wait("the old call is gone", || {
-        Ok(installation.queued_calls("orders.rival")? == 0)
-    })?;
     assert_eq!(installation.queued_calls("orders.shop")?, 1);
     Ok(())
 }
@@ -104,42 +103,10 @@ fn a_gateway_that_sees_a_deletion_late_keeps_the_calls_of_the_new_namespace() ->
 fn a_namespace_that_a_restore_of_etcd_has_lost_keeps_its_calls() -> Result<()> {
     let installation = Installation::with_queued_calls()?;
 
-    // `shop` vanishes without terminating, and its owner creates it again.
+    // `shop` vanishes without terminating.
     installation.api.delete("namespaces", "shop");
-    installation.add_namespace("shop", "second", FUTURE);
+    installation.delete_and_wait("rival")?;
 
-    // Deletions are handled in order, so this one shows that the gateway has passed `shop`.
-    installation.add_namespace("rival", "second-rival", FUTURE);
-    installation.delete_namespace("rival");
-    installation.wait("the deleted call is gone", || {
-        Ok(installation.queued_calls("orders.rival")? == 0)
-    })?;
-
-    assert_eq!(installation.queued_calls("orders.shop")?, 1);
-    Ok(())
-}
-
-#[test]
-fn a_call_that_follows_the_deletion_stays_whatever_the_clock_of_the_api_server() -> Result<()> {
-    let installation = Installation::with_queued_calls()?;
-    let api = &installation.api;
-
-    // Deletions are handled in order, so `shop` waits until `rival` can be read.
-    api.fail_requests(Some("/api/v1/namespaces/rival"));
-    installation.delete_namespace("rival");
-    installation.delete_namespace("shop");
-    installation.wait("the gateway has seen the deletion", || {
-        Ok(installation.status(EXTERNAL, "GET /status-function/orders.shop")? == 404)
-    })?;
-
-    installation.add_namespace("shop", "second", FUTURE);
-    installation.add_sleeping("orders.shop", json!({}))?;
-    installation.queue_call("orders.shop", "second")?;
-    api.fail_requests(None);
-
-    installation.wait("the old call is gone", || {
-        Ok(installation.queued_calls("orders.shop")? < 2)
-    })?;
     assert_eq!(installation.queued_calls("orders.shop")?, 1);
     Ok(())
 }

@@ -11,8 +11,7 @@ use std::time::Duration;
 
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
-use slimfaas_model::time::duration::millis;
-use slimfaas_orchestrator::{DeletedNamespace, NameUse, Orchestrator};
+use slimfaas_orchestrator::{DeletedNamespace, Orchestrator};
 use slimfaas_platform::{clock, drain};
 use slimfaas_store::state::queue::command::Command;
 use slimfaas_store::{Store, StoreError};
@@ -96,19 +95,18 @@ async fn purge(
         return Ok(());
     }
 
-    // This gateway's view may lag, while its peers already accept calls for a new namespace. The
-    // clock of the API server may be ahead, so it never selects a call that followed the deletion.
-    let since_seen = clock::now() - deleted.seen_at;
+    // This gateway's view may lag, while its peers already accept calls for a new namespace. Only
+    // a free name proves that the calls stored so far belong to the old one.
     let asked_ms = store.time_ms();
-    let seen_ms = asked_ms.saturating_sub(millis(since_seen));
-    let before_ms = match orchestrator.read_name_use(deleted).await? {
-        NameUse::Free => asked_ms,
-        NameUse::Reused { created_ms } => {
-            seen_ms.min(created_ms.saturating_add(store.clock_ahead_ms()))
-        }
-        NameUse::Unchanged => return Ok(()),
-    };
-    let calls = delete_requests(store, &queues, before_ms).await?;
+    if orchestrator.namespace_exists(&deleted.name).await? {
+        tracing::warn!(
+            namespace = %deleted.name,
+            "the name of a deleted namespace is in use again; its queued calls stay stored"
+        );
+        return Ok(());
+    }
+
+    let calls = delete_requests(store, &queues, asked_ms).await?;
     if calls > 0 {
         tracing::warn!(namespace = %deleted.name, calls, "deleted the calls of a deleted namespace");
     }
@@ -118,7 +116,7 @@ async fn purge(
         if store.queue(function).is_none() {
             continue;
         }
-        if orchestrator.read_name_use(deleted).await? != NameUse::Free {
+        if orchestrator.namespace_exists(&deleted.name).await? {
             break;
         }
         reset_queue(store, function).await?;

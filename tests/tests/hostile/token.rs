@@ -5,15 +5,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, json};
 use slimfaas_tests::control_plane::{ADMIN_TOKEN, ControlPlane};
 use slimfaas_tests::manifests::{Renderer, deploy, objects};
+use slimfaas_tests::process::Scratch;
 use slimfaas_tests::require::skip_or_fail;
 use slimfaas_tests::tools;
 use slimfaas_tests::wait::Wait;
+
+use super::failed_install::wait_until_confined;
 
 /// The chart's values that add permissions.
 const ALL_FEATURES: &str = "agent.enabled=false,services.enabled=true,releaseRequests.enabled=true,\
@@ -111,6 +115,43 @@ fn the_token_can_do_exactly_what_the_security_page_says() -> Result<()> {
     }
 
     ensure!(differences.is_empty(), "{}", differences.join("\n"));
+    Ok(())
+}
+
+#[test]
+fn the_token_creates_no_config_map_with_a_foreign_label_or_immutable() -> Result<()> {
+    let plane = ControlPlane::start()?;
+    plane.install(&[])?;
+    wait_until_confined(&plane, "default")?;
+    let token = plane.token("slimfaas", "slimfaas")?;
+    let kubeconfig = plane.write_kubeconfig("thief", &token)?;
+    let scratch = Scratch::new("token")?;
+    let file = scratch.path().join("object.json");
+
+    let own = json!({"app.kubernetes.io/managed-by": "slimfaas"});
+    let foreign = json!({"grafana_datasource": "1"});
+    for (labels, is_immutable, is_allowed) in [
+        (&own, false, true),
+        (&own, true, false),
+        (&foreign, false, false),
+    ] {
+        let object = json!({
+            "apiVersion": "v1", "kind": "ConfigMap", "immutable": is_immutable,
+            "metadata": {"namespace": "slimfaas", "name": "slimfaas-sleep", "labels": labels},
+        });
+        fs::write(&file, object.to_string())?;
+
+        // RBAC allows a creation only by server-side apply.
+        let output = Command::new(tools::find("kubectl")?)
+            .args(["apply", "--server-side", "--dry-run=server", "--filename"])
+            .arg(&file)
+            .env("KUBECONFIG", &kubeconfig)
+            .output()?;
+
+        let error = String::from_utf8(output.stderr)?;
+        assert_eq!(output.status.success(), is_allowed, "{object}: {error}");
+        assert!(is_allowed || error.contains("may not label"), "{error}");
+    }
     Ok(())
 }
 

@@ -183,6 +183,16 @@ spec:
         object.metadata.?ownerReferences.orValue([]).filter(owner, owner.apiVersion == 'rbac.authorization.k8s.io/v1'
         && owner.kind + '/' + owner.name in ['ClusterRoleBinding/{{ $name }}', 'RoleBinding/slimfaas-services'])
 
+    # The labels that a request adds to a ConfigMap. Those that a mutating webhook gives a new one have no field manager.
+    - name: labels
+      expression: object.metadata.?labels.orValue({})
+    - name: addsForeignLabel
+      expression: >-
+        variables.labels.exists(key, !(key == 'app.kubernetes.io/managed-by' && variables.labels[key] == 'slimfaas')
+        && (oldObject != null ? oldObject.metadata.?labels[?key] != variables.labels[?key]
+        : !has(object.metadata.managedFields)
+        || object.metadata.managedFields.exists(entry, entry.?fieldsV1[?'f:metadata'][?'f:labels'][?('f:' + key)].hasValue())))
+
     # The pod of a new Job.
     - name: createsJob
       expression: variables.resource == 'jobs.batch' && request.operation == 'CREATE'
@@ -240,6 +250,12 @@ spec:
         oldObject != null && finalizer in oldObject.metadata.?finalizers.orValue([]))
       reason: Forbidden
       message: the gateway may not add a finalizer
+    # Other controllers load the ConfigMaps that have their label, and an immutable one could record no sleep.
+    - expression: >-
+        variables.resource != 'configmaps' || request.operation == 'DELETE'
+        || !(variables.addsForeignLabel || object.?immutable.orValue(false))
+      reason: Forbidden
+      message: the gateway may not label a ConfigMap or make it immutable
     # An external IP would take over the connections to any address (CVE-2020-8554).
     - expression: >-
         !variables.isWakeService || request.operation == 'DELETE'

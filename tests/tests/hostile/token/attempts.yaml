@@ -171,6 +171,12 @@ keep its EndpointSlices, Services or ConfigMaps from being deleted:
   - POST core/services/slimfaas-wake-web: {metadata: {finalizers: [example.com/keep]}}
   - PATCH core/configmaps/slimfaas-sleep: {metadata: {finalizers: [example.com/keep]}}
 
+label its ConfigMaps for other controllers, or make them immutable:
+  - PATCH core/configmaps/slimfaas-sleep: {metadata: {labels: {grafana_datasource: "1"}}}
+  - PATCH core/configmaps/slimfaas-sleep: {metadata: {labels: {grafana_datasource: "1"}, managedFields: [{}]}}
+  - PATCH core/configmaps/slimfaas-sleep: {metadata: {labels: {app.kubernetes.io/managed-by: Helm}}}
+  - PATCH core/configmaps/slimfaas-sleep: {immutable: true}
+
 create a Service with an external IP, a node port or an external name:
   - POST core/services/slimfaas-wake-web: {spec: {externalIPs: [192.0.2.1]}}
   - POST core/services/slimfaas-wake-web: {spec: {type: NodePort}}

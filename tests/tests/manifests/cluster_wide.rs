@@ -77,6 +77,40 @@ fn the_installation_for_one_namespace_stays_within_it() -> Result<()> {
 }
 
 #[test]
+fn only_the_gateways_namespace_and_monitors_reach_the_kafka_connector() -> Result<()> {
+    let Some(renderer) = renderer("only_the_gateways_namespace_and_monitors_reach") else {
+        return Ok(());
+    };
+
+    for (values, expected) in [
+        ("replicas=3", json!(["slimfaas", "monitoring"])),
+        ("agent.enabled=false", json!(["slimfaas", "monitoring"])),
+        (
+            "agent.monitoring.callers={a/*,b/x,b/y}",
+            json!(["slimfaas", "a", "b"]),
+        ),
+    ] {
+        let values = [CLUSTER_WIDE, "kafka.enabled=true", values];
+        let all = objects(&renderer.chart("slimfaas", &values)?)?;
+
+        let policy = &find(&all, "NetworkPolicy/slimfaas/slimfaas-kafka")?["spec"];
+        let connector = &find(&all, "Deployment/slimfaas/slimfaas-kafka")?["spec"];
+        for (key, value) in policy["podSelector"]["matchLabels"]
+            .as_object()
+            .context("no labels")?
+        {
+            assert_eq!(connector["template"]["metadata"]["labels"][key], *value);
+        }
+
+        let names =
+            json!({"key": "kubernetes.io/metadata.name", "operator": "In", "values": expected});
+        let peer = json!({"namespaceSelector": {"matchExpressions": [names]}});
+        assert_eq!(policy["ingress"], json!([{"from": [peer]}]), "{values:?}");
+    }
+    Ok(())
+}
+
+#[test]
 fn a_store_is_persistent_or_absent_and_all_gateways_may_share_a_node() -> Result<()> {
     if renderer("a_store_is_persistent_or_absent").is_none() {
         return Ok(());

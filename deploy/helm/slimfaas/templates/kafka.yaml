@@ -61,4 +61,25 @@ spec:
   selector: {app.kubernetes.io/component: kafka}
   ports:
     - {name: metrics, port: 9090, targetPort: metrics}
+{{- if .Values.clusterWide }}
+{{- $namespaces := list .Release.Namespace }}
+{{- range dig "monitoring" "callers" (list "monitoring/*") .Values.agent }}
+{{- $namespaces = append $namespaces (splitList "/" . | first) }}
+{{- end }}
+---
+# The metrics name the topics and receivers of all tenants. A guard would also reject the gateways, which scrape as external callers.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  {{- include "slimfaas.kafkaMetadata" . | nindent 2 }}
+spec:
+  podSelector:
+    matchLabels: {app.kubernetes.io/name: slimfaas-kafka}
+  policyTypes: [Ingress]
+  ingress:
+    - from:
+        - namespaceSelector:
+            matchExpressions:
+              - {key: kubernetes.io/metadata.name, operator: In, values: {{ uniq $namespaces | toJson }}}
+{{- end }}
 {{- end }}

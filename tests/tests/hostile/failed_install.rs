@@ -15,6 +15,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// The chart puts this label into an expression, which the API server then rejects.
 const INVALID_POLICY: &str = "namespaceLabel=a='";
 const INVALID_GATEWAYS: &str = "priorityClassName=NOT_A_NAME";
+/// The control plane has no StorageClass.
+const COMMON_VALUES: &str = "clusterWide=true,agent.enabled=false,persistence.enabled=false";
 
 /// Waits until the policy keeps the gateway from writing in a `namespace`.
 pub(super) fn wait_until_confined(plane: &ControlPlane, namespace: &str) -> Result<()> {
@@ -38,9 +40,7 @@ fn install(plane: &ControlPlane, helm: &Renderer, value: &str) -> Result<String>
         "--namespace=slimfaas",
         "slimfaas",
     ];
-    // The control plane has no StorageClass.
-    let common = "clusterWide=true,agent.enabled=false,persistence.enabled=false";
-    helm.helm(&arguments, &[common, value])
+    helm.helm(&arguments, &[COMMON_VALUES, value])
 }
 
 fn check(helm: &Renderer) -> Result<()> {
@@ -83,6 +83,42 @@ fn a_failed_installation_leaves_the_gateway_confined() -> Result<()> {
     let helm = Renderer::find()?;
     check(&helm)?;
     check(&helm.with_helm_3()?)
+}
+
+#[test]
+fn an_upgrade_waits_for_the_gateways_until_the_release_has_succeeded_once() -> Result<()> {
+    // The control plane has no node on which the hooks could run.
+    let helm = Renderer::find()?;
+    let copy = Scratch::new("chart")?;
+    let without_checks = helm.for_copy_in(copy.path())?;
+    std::fs::remove_file(copy.path().join("templates/install-checks.yaml"))?;
+
+    let plane = ControlPlane::start()?;
+    plane.create_namespace("slimfaas", &json!({}))?;
+    let kubeconfig = format!("--kubeconfig={}", plane.kubeconfig().display());
+    let would_wait = || {
+        let arguments = [
+            "upgrade",
+            "--dry-run=server",
+            &kubeconfig,
+            "-nslimfaas",
+            "slimfaas",
+        ];
+        let rendered = helm.helm(&arguments, &[COMMON_VALUES])?;
+        Ok::<_, anyhow::Error>(rendered.contains("name: slimfaas-wait-ready"))
+    };
+
+    // This leaves a Service and no Job, as when the failed Job has expired.
+    install(&plane, &without_checks, INVALID_GATEWAYS).expect_err("an invalid StatefulSet");
+    plane.get("/api/v1/namespaces/slimfaas/services/slimfaas")?;
+    assert!(would_wait()?);
+
+    install(&plane, &without_checks, "replicas=1")?;
+    assert!(!would_wait()?);
+
+    install(&plane, &without_checks, INVALID_GATEWAYS).expect_err("an invalid StatefulSet");
+    assert!(!would_wait()?);
+    Ok(())
 }
 
 #[test]

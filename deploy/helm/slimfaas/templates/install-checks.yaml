@@ -51,8 +51,16 @@ spec:
 {{- /*
 Only until the release has worked once. An upgrade replaces one agent after the other, which may take longer than Helm waits.
 The Service tells, because runbooks delete the StatefulSet, and the new one may be unready until their next step.
+After a failure, Helm's history tells. If that is not in the namespace's Secrets, the failed Job does until it expires.
 */}}
-{{- if or (not (lookup "v1" "Service" .Release.Namespace "slimfaas")) (lookup "batch/v1" "Job" .Release.Namespace "slimfaas-wait-ready") }}
+{{- $statuses := list }}
+{{- range (lookup "v1" "Secret" .Release.Namespace "").items }}
+{{- if and (eq .type "helm.sh/release.v1") (eq (dig "labels" "name" "" .metadata) $.Release.Name) }}
+{{- $statuses = append $statuses .metadata.labels.status }}
+{{- end }}
+{{- end }}
+{{- $hasOnlyFailed := and $statuses (not (has "deployed" $statuses)) (not (has "superseded" $statuses)) }}
+{{- if or $hasOnlyFailed (not (lookup "v1" "Service" .Release.Namespace "slimfaas")) (lookup "batch/v1" "Job" .Release.Namespace "slimfaas-wait-ready") }}
 {{- $command := list "slimfaas" "wait-ready" (print "--namespace=" .Release.Namespace) }}
 {{- if .Subcharts.agent }}
 {{- $command = append $command (print "--agent-namespace=" .Values.agent.namespace) }}

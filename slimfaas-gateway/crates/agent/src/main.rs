@@ -314,8 +314,8 @@ fn uninstall(namespace: &str, timeout: Duration) -> anyhow::Result<String> {
     let mut report = format!("removed the eBPF programs from {nodes}\n");
     if let Some(skipped) = result.skipped {
         report += &format!(
-            "did not wait for {skipped}, where no agent has started; programs of an earlier \
-             installation stay there until a reboot\n"
+            "did not wait for {skipped}, which are being removed or never started an agent; any \
+             programs stay there until a reboot\n"
         );
     }
     Ok(report)

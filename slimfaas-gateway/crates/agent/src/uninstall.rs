@@ -88,7 +88,8 @@ impl fmt::Display for NodeNames {
 pub struct Uninstalled {
     /// The number of nodes that have confirmed that they are clean.
     pub nodes: u32,
-    /// The nodes that were not waited for, because no agent of the DaemonSet has started there.
+    /// The nodes that were not waited for, because no agent of the DaemonSet has started there, or
+    /// they are being removed.
     pub skipped: Option<NodeNames>,
 }
 
@@ -106,8 +107,8 @@ pub async fn uninstall(namespace: &str, timeout: Duration) -> Result<Uninstalled
 
     // A failed uninstall would leave the private pods of all other nodes open.
     let pending = api.pending_nodes().await?;
-    let unused = pending.unused;
-    let not_ready = &pending.not_ready - &unused;
+    let exempt = pending.exempt;
+    let not_ready = &pending.not_ready - &exempt;
     if !not_ready.is_empty() && !api.has_uninstall_begun().await? {
         return Err(UninstallError::NodesNotReady(NodeNames(not_ready)));
     }
@@ -115,18 +116,18 @@ pub async fn uninstall(namespace: &str, timeout: Duration) -> Result<Uninstalled
 
     loop {
         let is_overdue = clock::now() >= deadline;
-        match api.uninstall_progress(&unused).await {
+        match api.uninstall_progress(&exempt).await {
             Ok(UninstallProgress::Confirmed { nodes }) => {
-                let skipped = if unused.is_empty() {
+                let skipped = if exempt.is_empty() {
                     None
                 } else {
-                    Some(NodeNames(unused))
+                    Some(NodeNames(exempt))
                 };
                 return Ok(Uninstalled { nodes, skipped });
             }
             Ok(UninstallProgress::NoDaemonSet) => return Err(UninstallError::NoDaemonSet),
             Ok(UninstallProgress::Unconfirmed) if is_overdue => {
-                let unconfirmed = &api.pending_nodes().await?.unconfirmed - &unused;
+                let unconfirmed = &api.pending_nodes().await?.unconfirmed - &exempt;
                 return Err(UninstallError::Unconfirmed(NodeNames(unconfirmed)));
             }
             Err(error) if is_overdue => return Err(error.into()),

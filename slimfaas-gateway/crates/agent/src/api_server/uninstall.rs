@@ -1,11 +1,12 @@
 //! The agents' DaemonSet during an uninstall, in which its pods only remove the eBPF programs.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use k8s_openapi::api::apps::v1::DaemonSet;
-use k8s_openapi::api::core::v1::{Pod, PodSpec, PodStatus};
-use kube::api::{ListParams, ObjectMeta, Patch, PatchParams};
+use k8s_openapi::api::core::v1::{Node, Pod, PodSpec, PodStatus};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use kube::api::{ApiResource, DynamicObject, ListParams, ObjectMeta, Patch, PatchParams};
 use kube::{Api, ResourceExt};
 use serde_json::json;
 use slimfaas_kube_objects::client::with_timeout;
@@ -18,8 +19,12 @@ use super::{NodeApi, NodeApiError};
 /// The command that replaces the agent. Its pod is ready once the node is clean.
 const DETACH_COMMAND: [&str; 3] = ["slimfaas-agent", "detach", "--stay"];
 
-/// Time in which a DaemonSet creates its first pods. A later pod may have had a predecessor.
+/// Time in which a new DaemonSet or a new node gets its first pod. A later pod may have had a
+/// predecessor.
 const FIRST_PODS_WITHIN: Duration = Duration::from_secs(30);
+
+/// The taint of a node that the Cluster Autoscaler removes. Karpenter deletes the Node instead.
+const SCALE_DOWN_TAINT: &str = "ToBeDeletedByClusterAutoscaler";
 
 /// The state of an uninstall, according to the agents' DaemonSet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,7 +33,7 @@ pub(crate) enum UninstallProgress {
     NoDaemonSet,
     /// Some nodes may still have their programs.
     Unconfirmed,
-    /// All nodes of the DaemonSet are clean, or unused.
+    /// All nodes of the DaemonSet are clean, or exempt.
     Confirmed {
         /// The number of nodes that have confirmed it.
         nodes: u32,
@@ -42,14 +47,31 @@ pub(crate) struct PendingNodes {
     pub(crate) unconfirmed: BTreeSet<String>,
     /// Those of them whose kubelet does not report, so that they cannot confirm.
     pub(crate) not_ready: BTreeSet<String>,
-    /// Those of them on which no agent has ever started, as after a failed installation. They have
-    /// no programs, and may be unable to start the pod that would confirm it.
-    pub(crate) unused: BTreeSet<String>,
+    /// Those of them that may be unable to confirm, and need not. Either no agent has ever started
+    /// there, as after a failed installation, or the node is not ready and is being removed.
+    pub(crate) exempt: BTreeSet<String>,
+}
+
+/// What an uninstall needs to know of a Node.
+struct NodeLifetime {
+    created_at: Option<Time>,
+    is_being_removed: bool,
+}
+
+impl NodeLifetime {
+    fn of(node: &DynamicObject) -> Self {
+        let mut taints = node.data["spec"]["taints"].as_array().into_iter().flatten();
+        Self {
+            created_at: node.metadata.creation_timestamp.clone(),
+            is_being_removed: node.metadata.deletion_timestamp.is_some()
+                || taints.any(|taint| taint["key"] == SCALE_DOWN_TAINT),
+        }
+    }
 }
 
 impl PendingNodes {
     /// Adds a pod of the DaemonSet with the metadata `set`.
-    fn add(&mut self, pod: &Pod, set: &ObjectMeta) {
+    fn add(&mut self, pod: &Pod, set: &ObjectMeta, nodes: &BTreeMap<String, NodeLifetime>) {
         let mut owners = pod.owner_references().iter();
         if !owners.any(|owner| owner.kind == "DaemonSet" && owner.name == AGENT_NAME) {
             return;
@@ -57,26 +79,40 @@ impl PendingNodes {
         let (Some(spec), Some(status)) = (&pod.spec, &pod.status) else {
             return;
         };
+        // The pod of a deleted node stays for a minute.
+        let Some((name, node)) = spec
+            .node_name
+            .as_ref()
+            .and_then(|name| nodes.get_key_value(name))
+        else {
+            return;
+        };
 
         let mut conditions = status.conditions.iter().flatten();
         let is_ready = conditions.any(|found| found.type_ == "Ready" && found.status == "True");
         if !is_ready || !runs_detach(spec) {
-            self.unconfirmed.extend(spec.node_name.clone());
+            self.unconfirmed.insert(name.clone());
         }
         if is_node_lost(status) {
-            self.not_ready.extend(spec.node_name.clone());
+            self.not_ready.insert(name.clone());
         }
-        if !runs_detach(spec) && is_first_pod(&pod.metadata, set) && !has_started(status) {
-            self.unused.extend(spec.node_name.clone());
+
+        let is_first = is_created_with(pod, set.creation_timestamp.as_ref())
+            || is_created_with(pod, node.created_at.as_ref());
+        let is_unused = is_first && !runs_detach(spec) && !has_started(status);
+        let is_gone = is_node_lost(status) && node.is_being_removed;
+        if is_unused || is_gone {
+            self.exempt.insert(name.clone());
         }
     }
 }
 
-fn is_first_pod(pod: &ObjectMeta, set: &ObjectMeta) -> bool {
-    let (Some(pod), Some(set)) = (&pod.creation_timestamp, &set.creation_timestamp) else {
+/// Returns whether a pod is about as old as an object that was created at this time.
+fn is_created_with(pod: &Pod, created_at: Option<&Time>) -> bool {
+    let (Some(pod), Some(other)) = (&pod.metadata.creation_timestamp, created_at) else {
         return false;
     };
-    pod.0.as_second().abs_diff(set.0.as_second()) <= FIRST_PODS_WITHIN.as_secs()
+    pod.0.as_second().abs_diff(other.0.as_second()) <= FIRST_PODS_WITHIN.as_secs()
 }
 
 fn has_started(status: &PodStatus) -> bool {
@@ -92,13 +128,22 @@ impl NodeApi {
     pub(crate) async fn pending_nodes(&self) -> Result<PendingNodes, NodeApiError> {
         let pods = Api::<Pod>::namespaced(self.client.clone(), &self.namespace);
         let set = self.read_daemon_set().await?.unwrap_or_default().metadata;
-        let mut nodes = PendingNodes::default();
 
-        pods.collection()
-            .visit(ListParams::default(), |pod| nodes.add(&pod, &set))
+        let mut nodes = BTreeMap::new();
+        Api::<DynamicObject>::all_with(self.client.clone(), &ApiResource::erase::<Node>(&()))
+            .collection()
+            .visit(ListParams::default(), |node| {
+                nodes.insert(node.name_any(), NodeLifetime::of(&node));
+            })
             .await
             .map_err(|error| NodeApiError::of(error.into()))?;
-        Ok(nodes)
+
+        let mut pending = PendingNodes::default();
+        pods.collection()
+            .visit(ListParams::default(), |pod| pending.add(&pod, &set, &nodes))
+            .await
+            .map_err(|error| NodeApiError::of(error.into()))?;
+        Ok(pending)
     }
 
     /// Replaces the agents of all nodes at once with pods that remove the eBPF programs.
@@ -129,23 +174,27 @@ impl NodeApi {
         Ok(self.read_daemon_set().await?.as_ref().is_some_and(detaches))
     }
 
-    /// Returns whether all nodes have confirmed the uninstall, apart from the `unused` ones.
+    /// Returns whether all nodes have confirmed the uninstall, apart from the `exempt` ones.
     ///
     /// # Errors
     /// Fails if the request does.
     pub(crate) async fn uninstall_progress(
         &self,
-        unused: &BTreeSet<String>,
+        exempt: &BTreeSet<String>,
     ) -> Result<UninstallProgress, NodeApiError> {
         let Some(set) = self.read_daemon_set().await? else {
             return Ok(UninstallProgress::NoDaemonSet);
         };
-        if !detaches(&set) || !is_rolled_out(&set, unused.len()) {
+        if !detaches(&set) || !is_rolled_out(&set, exempt.len()) {
             return Ok(UninstallProgress::Unconfirmed);
         }
-        // The DaemonSet's status has only counts, so an unused node could hide another one.
-        if !unused.is_empty() && !self.pending_nodes().await?.unconfirmed.is_subset(unused) {
-            return Ok(UninstallProgress::Unconfirmed);
+        // The DaemonSet's status has only counts, so an exempt node that has confirmed or left could
+        // hide another one.
+        if !exempt.is_empty() {
+            let unconfirmed = self.pending_nodes().await?.unconfirmed;
+            if !unconfirmed.is_subset(exempt) || !is_rolled_out(&set, unconfirmed.len()) {
+                return Ok(UninstallProgress::Unconfirmed);
+            }
         }
 
         let status = set.status.unwrap_or_default();
@@ -205,6 +254,11 @@ mod tests {
 
     use super::*;
 
+    /// Returns the only node of a cluster.
+    fn only_node(name: &str, node: &serde_json::Value) -> BTreeMap<String, NodeLifetime> {
+        BTreeMap::from([(name.to_owned(), NodeLifetime::of(&decoded(node)))])
+    }
+
     #[test]
     fn a_rollout_is_complete_when_each_node_has_a_ready_pod_of_the_current_template() {
         #[track_caller]
@@ -240,6 +294,7 @@ mod tests {
     fn a_node_is_unused_only_if_its_first_pod_has_never_started() {
         let set: DaemonSet =
             decoded(&json!({"metadata": {"creationTimestamp": "2027-01-01T00:00:00Z"}}));
+        let joined = json!({"metadata": {"creationTimestamp": "2027-01-02T00:00:00Z"}});
         let waiting = json!([{"name": "agent", "restartCount": 0}]);
         let crashed = json!([{"name": "agent", "restartCount": 0, "containerID": "runtime://1"}]);
         let mut nodes = PendingNodes::default();
@@ -249,6 +304,9 @@ mod tests {
             ("never reported", "2027-01-01T00:00:01Z", &json!([])),
             ("never started", "2027-01-01T00:00:01Z", &waiting),
             ("replaced", "2027-01-01T00:05:00Z", &waiting),
+            ("joined", "2027-01-02T00:00:01Z", &waiting),
+            ("joined and crashed", "2027-01-02T00:00:01Z", &crashed),
+            ("joined and replaced", "2027-01-02T00:05:00Z", &waiting),
         ] {
             let owner =
                 json!({"apiVersion": "v1", "kind": "DaemonSet", "name": AGENT_NAME, "uid": "u"});
@@ -257,12 +315,12 @@ mod tests {
                 "spec": {"nodeName": node, "containers": [{"name": "agent"}]},
                 "status": {"containerStatuses": containers},
             });
-            nodes.add(&decoded(&pod), &set.metadata);
+            nodes.add(&decoded(&pod), &set.metadata, &only_node(node, &joined));
         }
 
         assert_eq!(
-            Vec::from_iter(nodes.unused),
-            ["never reported", "never started"]
+            Vec::from_iter(nodes.exempt),
+            ["joined", "never reported", "never started"]
         );
     }
 
@@ -299,7 +357,8 @@ mod tests {
                     {"type": "ContainersReady", "status": containers_ready},
                 ]},
             });
-            nodes.add(&decoded(&pod), &ObjectMeta::default());
+            let cluster = only_node(node, &json!({"metadata": {}}));
+            nodes.add(&decoded(&pod), &ObjectMeta::default(), &cluster);
         }
 
         assert_eq!(Vec::from_iter(nodes.not_ready), ["lost"]);
@@ -307,5 +366,39 @@ mod tests {
             Vec::from_iter(nodes.unconfirmed),
             ["failing", "lost", "running"]
         );
+    }
+
+    #[test]
+    fn a_lost_node_is_exempt_only_while_it_is_being_removed() {
+        let deleting = json!({"metadata": {"deletionTimestamp": "2027-01-01T00:00:00Z"}});
+        let taint = json!({"key": SCALE_DOWN_TAINT, "effect": "NoSchedule"});
+        let tainted = json!({"metadata": {}, "spec": {"taints": [taint]}});
+        let mut nodes = PendingNodes::default();
+
+        for (node, ready, cluster) in [
+            ("deleted", "False", BTreeMap::new()),
+            ("deleting", "False", only_node("deleting", &deleting)),
+            ("draining", "True", only_node("draining", &deleting)),
+            ("lost", "False", only_node("lost", &json!({"metadata": {}}))),
+            ("tainted", "False", only_node("tainted", &tainted)),
+        ] {
+            let owner =
+                json!({"apiVersion": "v1", "kind": "DaemonSet", "name": AGENT_NAME, "uid": "u"});
+            let pod = json!({
+                "metadata": {"ownerReferences": [owner]},
+                "spec": {"nodeName": node, "containers": [{"name": "agent"}]},
+                "status": {"conditions": [
+                    {"type": "Ready", "status": ready},
+                    {"type": "ContainersReady", "status": "True"},
+                ]},
+            });
+            nodes.add(&decoded(&pod), &ObjectMeta::default(), &cluster);
+        }
+
+        assert_eq!(
+            Vec::from_iter(&nodes.unconfirmed - &nodes.exempt),
+            ["draining", "lost"]
+        );
+        assert_eq!(Vec::from_iter(&nodes.not_ready - &nodes.exempt), ["lost"]);
     }
 }

@@ -96,4 +96,24 @@ metadata:
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: slimfaas-agent-uninstall}
 subjects:
   - {kind: ServiceAccount, name: slimfaas-agent-uninstall, namespace: {{ include "slimfaas-agent.namespace" . }}}
+---
+# The Nodes show which of them are new, or are being removed. This is no hook, since a failed one would stay in the cluster.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: slimfaas-agent-uninstall
+  labels: {{- include "slimfaas-agent.labels" . | nindent 4 }}
+rules:
+  - apiGroups: [""]
+    resources: [nodes]
+    verbs: [list]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: slimfaas-agent-uninstall
+  labels: {{- include "slimfaas-agent.labels" . | nindent 4 }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: slimfaas-agent-uninstall}
+subjects:
+  - {kind: ServiceAccount, name: slimfaas-agent-uninstall, namespace: {{ include "slimfaas-agent.namespace" . }}}
 {{- end }}

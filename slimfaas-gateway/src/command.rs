@@ -55,6 +55,9 @@ enum GatewayCommand {
     /// Execute a replica's command; used internally by `local up`.
     #[command(name = child::SUBCOMMAND, hide = true)]
     LocalChild {
+        /// The number by which the gateway finds the descendants.
+        #[arg(long)]
+        mark: Option<u64>,
         /// PID of the parent process; the child exits with it.
         parent: u32,
         #[arg(trailing_var_arg = true, allow_hyphen_values = true, required = true)]
@@ -62,7 +65,7 @@ enum GatewayCommand {
     },
     /// Kill the remaining descendants of a gateway; used internally by `local up`.
     #[command(name = child::REAPER_SUBCOMMAND, hide = true)]
-    LocalReaper { run: String },
+    LocalReaper { first: u64, last: u64 },
 }
 
 /// Executes the command in the process's arguments.
@@ -78,13 +81,17 @@ pub(super) fn run() -> Result<(), CliFailure> {
         GatewayCommand::Store(command) => store::run(&control_runtime()?, command),
         GatewayCommand::ExampleFunction(arguments) => block_on(example::run_function(&arguments)),
         GatewayCommand::ExampleJob(arguments) => block_on(example::run_job(arguments)),
-        GatewayCommand::LocalChild { parent, command } => {
+        GatewayCommand::LocalChild {
+            mark,
+            parent,
+            command,
+        } => {
             // Returns only if the command cannot be executed.
-            let error = child::become_command(parent, &command);
+            let error = child::become_command(parent, mark, &command);
             Err(CliFailure::new(EXIT_NOT_STARTED, error))
         }
-        GatewayCommand::LocalReaper { run } => {
-            child::reap(&run);
+        GatewayCommand::LocalReaper { first, last } => {
+            child::reap(first, last);
             Ok(())
         }
     }

@@ -471,6 +471,32 @@ fn a_daemon_ends_with_the_replica_that_started_it() -> Result<()> {
 }
 
 #[test]
+fn a_daemon_without_an_environment_ends_with_its_replica_and_with_the_gateway() -> Result<()> {
+    let project = Project::new()?;
+    let (gateway, address) = project.serve(
+        "--no-watch -- sh -c 'env -i setsid sleep 600 & echo $! >> daemons; \
+         echo $$ > pid; exec slimfaas example-function'",
+    )?;
+    let is_running = |number: usize| {
+        let daemons = fs::read_to_string(project.dir.join("daemons"))?;
+        let Some(pid) = daemons.lines().nth(number) else {
+            return Ok(false);
+        };
+        let command = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+        Ok::<_, anyhow::Error>(command.starts_with("sleep"))
+    };
+    ensure!(call(address, "/function/app/")?.status == 200);
+    wait_until("the daemon runs", LIMIT, || is_running(0))?;
+
+    project.run("kill -KILL $(cat pid)")?;
+    wait_until("it ends with its replica", LIMIT, || Ok(!is_running(0)?))?;
+    wait_until("the next daemon runs", LIMIT, || is_running(1))?;
+
+    gateway.signal(Signal::KILL)?;
+    wait_until("it ends with the gateway", LIMIT, || Ok(!is_running(1)?))
+}
+
+#[test]
 fn a_second_ctrl_c_aborts_the_drain_and_leaves_no_process() -> Result<()> {
     let function = "  app:\n    command: ['${SLIMFAAS_EXE}', example-function]\n    \
                     annotations: {SlimFaas/Function: 'true'}\n";

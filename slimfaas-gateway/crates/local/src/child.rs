@@ -5,70 +5,46 @@
 //! the gateway starts itself with this subcommand, which sets the parent-death signal and then
 //! executes the command.
 //!
-//! That signal does not reach the command's own children. `slimfaas local-reaper` kills those when
-//! the gateway has ended. If the reaper was killed too, the next gateway does (see `state`).
+//! That signal does not reach the command's own children. `slimfaas local-reaper` kills those by
+//! their `mark` when the gateway has ended. If the reaper was killed too, the next gateway does (see
+//! `state`).
 
-use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::io;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-use rustix::process::{Pid, Signal, getppid, kill_process, set_parent_process_death_signal};
+use rustix::process::{Signal, getppid, set_parent_process_death_signal};
 
-use crate::procfs;
+use crate::mark;
 
-/// Name of the subcommand: `slimfaas local-child <pid of the gateway> <binary> [arguments…]`.
+/// Name of the subcommand:
+/// `slimfaas local-child [--mark=<mark>] <pid of the gateway> <binary> [arguments…]`.
 pub const SUBCOMMAND: &str = "local-child";
 
-/// Name of the subcommand: `slimfaas local-reaper <value of RUN_VARIABLE>`.
+/// Name of the subcommand: `slimfaas local-reaper <first mark> <last mark>`.
 pub const REAPER_SUBCOMMAND: &str = "local-reaper";
 
-/// Variable that marks all descendants of one gateway, also those that have left their process
-/// group.
-pub(crate) const RUN_VARIABLE: &str = "SLIMFAAS_LOCAL_RUN";
-
-/// Variable that marks the descendants of one replica or job run in the same way.
-pub(crate) const PROCESS_VARIABLE: &str = "SLIMFAAS_LOCAL_PROCESS";
-
-/// Maximum number of searches for marked processes, which may fork meanwhile.
-const SWEEPS_MAX: usize = 10;
-
-/// Waits for the end of standard input, and then kills every process with this value of
-/// `SLIMFAAS_LOCAL_RUN`.
-pub fn reap(run: &str) {
+/// Waits for the end of standard input, and then kills every process with a mark from `first` to
+/// `last`.
+pub fn reap(first: u64, last: u64) {
     // A read error also means that the gateway is gone.
     let _ = io::copy(&mut io::stdin(), &mut io::sink());
 
-    kill_marked(RUN_VARIABLE, run);
-}
-
-/// Kills the processes that were started with this variable, and returns their number.
-pub(crate) fn kill_marked(name: &str, value: &str) -> usize {
-    let mut killed = BTreeSet::new();
-    for _ in 0..SWEEPS_MAX {
-        let killed_before = killed.len();
-        for stat in procfs::all() {
-            if procfs::has_variable(stat.pid, name, value)
-                && let Some(pid) = Pid::from_raw(stat.pid)
-                && kill_process(pid, Signal::KILL).is_ok()
-            {
-                killed.insert(stat.pid);
-            }
-        }
-        if killed.len() == killed_before {
-            break;
-        }
-    }
-    killed.len()
+    mark::kill(&(first..=last));
 }
 
 /// Executes `command`; returns only on failure. `parent` is the pid of the gateway.
-pub fn become_command(parent: u32, command: &[OsString]) -> io::Error {
+pub fn become_command(parent: u32, mark: Option<u64>, command: &[OsString]) -> io::Error {
     let Some((binary, arguments)) = command.split_first() else {
         return io::Error::new(io::ErrorKind::InvalidInput, "no command given");
     };
     if let Err(error) = die_with(parent) {
+        return error;
+    }
+    if let Some(mark) = mark
+        && let Err(error) = mark::set_own(mark)
+    {
         return error;
     }
 

@@ -3,7 +3,7 @@
 //! [`manifest`] reads the file, and [`starter`] writes a first one. `supervisor` holds the state of
 //! the [`LocalOrchestrator`], with a `function` for each entry and the `jobs`. `worker` has the
 //! tasks that act on this state. Each task owns a child process (`process`, `output`) and may lease
-//! a port (`ports`). `gateway` derives the configuration of each gateway.
+//! a port (`ports`). `mark` finds its daemons. `gateway` derives the configuration of each gateway.
 #![deny(missing_docs, clippy::missing_errors_doc)]
 
 mod caller;
@@ -13,6 +13,7 @@ mod function;
 mod gateway;
 mod jobs;
 pub mod manifest;
+mod mark;
 mod output;
 mod ports;
 mod process;

@@ -13,7 +13,6 @@ use http_body_util::Full;
 use rustix::process::{Pid, Signal, kill_process_group};
 use slimfaas_model::access::caller::Caller;
 use slimfaas_model::time::backoff::Backoff;
-use slimfaas_platform::clock;
 use slimfaas_platform::net::client;
 use slimfaas_registry::view::Address;
 use tokio::process::{Child, Command};
@@ -21,10 +20,11 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::caller::{LocalCallers, Registration};
-use crate::child::{PROCESS_VARIABLE, REAPER_SUBCOMMAND, RUN_VARIABLE, SUBCOMMAND, kill_marked};
+use crate::child::{REAPER_SUBCOMMAND, SUBCOMMAND};
 use crate::manifest::{Launch, Placeholders};
+use crate::mark::{self, Marks};
 use crate::output::{OutputSource, OutputTail};
-use crate::state::{STATE_VARIABLE, StateDirectory};
+use crate::state::StateDirectory;
 
 /// Default grace period between SIGTERM and SIGKILL.
 pub(crate) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -58,11 +58,12 @@ pub(crate) struct Launcher {
     /// The `slimfaas` binary, whose `local-child` ends processes with the gateway. `None`:
     /// processes start directly.
     wrapper: Option<PathBuf>,
-    state: StateDirectory,
-    /// The value of [`RUN_VARIABLE`].
-    run: String,
-    /// Number of the next value of [`PROCESS_VARIABLE`].
-    next_mark: AtomicU64,
+    /// Keeps the directory locked.
+    _state: StateDirectory,
+    /// The marks of this gateway's descendants.
+    marks: Marks,
+    /// Number of processes that were started.
+    started: AtomicU64,
     pub(crate) callers: Arc<LocalCallers>,
 }
 
@@ -85,8 +86,8 @@ pub(crate) struct ShutdownRequest {
 pub(crate) struct ChildProcess {
     child: Child,
     group: Pid,
-    /// The value of [`PROCESS_VARIABLE`], if daemons end with this process.
-    mark: Option<String>,
+    /// The mark of the descendants, if daemons end with this process.
+    mark: Option<u64>,
     output: JoinSet<()>,
     /// The process has ended, and its group was killed.
     has_exited: bool,
@@ -95,16 +96,18 @@ pub(crate) struct ChildProcess {
 
 impl Launcher {
     pub(crate) fn new(wrapper: Option<PathBuf>, state: StateDirectory) -> Self {
-        let run = format!(
-            "{}-{}",
-            std::process::id(),
-            clock::utc().timestamp_nanos_opt().unwrap_or_default()
-        );
+        if !mark::is_supported() {
+            tracing::warn!(
+                "the hard limit of file locks (`ulimit -Hx`) is not unlimited; daemons may outlive \
+                 the gateway"
+            );
+        }
+
         Self {
             wrapper,
-            state,
-            run,
-            next_mark: AtomicU64::new(0),
+            marks: mark::of_gateway(&state.marks, std::process::id()),
+            _state: state,
+            started: AtomicU64::new(0),
             callers: Arc::default(),
         }
     }
@@ -113,7 +116,8 @@ impl Launcher {
     pub(crate) fn start_reaper(&self) -> Option<Child> {
         let mut command = Command::new(self.wrapper.as_ref()?);
         command
-            .args([REAPER_SUBCOMMAND, &self.run])
+            .arg(REAPER_SUBCOMMAND)
+            .args([self.marks.start().to_string(), self.marks.end().to_string()])
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(Stdio::null());
@@ -143,16 +147,13 @@ impl Launcher {
         output: &OutputSource,
         tails: Vec<Arc<OutputTail>>,
     ) -> io::Result<ChildProcess> {
-        let mark = match daemons {
-            DaemonLifetime::Child => Some(self.new_mark()),
-            DaemonLifetime::Gateway => None,
-        };
+        let number = self.started.fetch_add(1, Ordering::Relaxed);
+        let mark = mark::of_process(&self.marks, number);
 
         let mut child = self
-            .command(launch, placeholders)
+            .command(launch, placeholders, mark)
             .current_dir(&launch.directory)
-            .envs(self.environment(launch, placeholders))
-            .envs(mark.iter().map(|mark| (PROCESS_VARIABLE, mark)))
+            .envs(environment(launch, placeholders))
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
@@ -176,27 +177,26 @@ impl Launcher {
         Ok(ChildProcess {
             child,
             group,
-            mark,
+            mark: match daemons {
+                DaemonLifetime::Child => Some(mark),
+                DaemonLifetime::Gateway => None,
+            },
             output: output_tasks,
             has_exited: false,
             _registration: self.callers.register(group, caller),
         })
     }
 
-    fn new_mark(&self) -> String {
-        let number = self.next_mark.fetch_add(1, Ordering::Relaxed);
-        format!("{}-{number}", self.run)
-    }
-
-    fn command(&self, launch: &Launch, placeholders: Placeholders) -> Command {
+    fn command(&self, launch: &Launch, placeholders: Placeholders, mark: u64) -> Command {
         let mut words = launch.command.iter().map(|word| placeholders.fill(word));
         match &self.wrapper {
             Some(wrapper) => {
                 let mut command = Command::new(wrapper);
-                command
-                    .arg(SUBCOMMAND)
-                    .arg(std::process::id().to_string())
-                    .args(words);
+                command.arg(SUBCOMMAND);
+                if mark::is_supported() {
+                    command.arg(format!("--mark={mark}"));
+                }
+                command.arg(std::process::id().to_string()).args(words);
                 command
             }
             None => {
@@ -207,29 +207,27 @@ impl Launcher {
             }
         }
     }
+}
 
-    /// Returns the manifest's variables, overridden by those that the gateway sets.
-    fn environment(&self, launch: &Launch, placeholders: Placeholders) -> BTreeMap<String, String> {
-        // Defaults that the manifest may override. Python holds back its output if that is a pipe.
-        let mut environment = BTreeMap::from([("PYTHONUNBUFFERED".to_owned(), "1".to_owned())]);
-        if let Some(port) = placeholders.port {
-            environment.insert("ASPNETCORE_URLS".into(), format!("http://127.0.0.1:{port}"));
-        }
-
-        for (name, value) in &launch.environment {
-            environment.insert(name.clone(), placeholders.fill(value));
-        }
-
-        if let Some(port) = placeholders.port {
-            environment.insert("PORT".into(), port.to_string());
-            environment.insert("SLIMFAAS_PORT".into(), port.to_string());
-        }
-        let replica = placeholders.replica.to_string();
-        environment.insert("SLIMFAAS_REPLICA_INDEX".into(), replica);
-        environment.insert(RUN_VARIABLE.into(), self.run.clone());
-        environment.insert(STATE_VARIABLE.into(), self.state.id.clone());
-        environment
+/// Returns the manifest's variables, overridden by those that the gateway sets.
+fn environment(launch: &Launch, placeholders: Placeholders) -> BTreeMap<String, String> {
+    // Defaults that the manifest may override. Python holds back its output if that is a pipe.
+    let mut environment = BTreeMap::from([("PYTHONUNBUFFERED".to_owned(), "1".to_owned())]);
+    if let Some(port) = placeholders.port {
+        environment.insert("ASPNETCORE_URLS".into(), format!("http://127.0.0.1:{port}"));
     }
+
+    for (name, value) in &launch.environment {
+        environment.insert(name.clone(), placeholders.fill(value));
+    }
+
+    if let Some(port) = placeholders.port {
+        environment.insert("PORT".into(), port.to_string());
+        environment.insert("SLIMFAAS_PORT".into(), port.to_string());
+    }
+    let replica = placeholders.replica.to_string();
+    environment.insert("SLIMFAAS_REPLICA_INDEX".into(), replica);
+    environment
 }
 
 impl ChildProcess {
@@ -245,8 +243,8 @@ impl ChildProcess {
         self.kill_group();
         self.has_exited = true;
 
-        if let Some(mark) = self.mark.clone() {
-            let sweep = tokio::task::spawn_blocking(move || kill_marked(PROCESS_VARIABLE, &mark));
+        if let Some(mark) = self.mark {
+            let sweep = tokio::task::spawn_blocking(move || mark::kill(&(mark..=mark)));
             // Fails only if the runtime shuts down, and the reaper then kills them.
             let _ = sweep.await;
         }

@@ -3,7 +3,7 @@
 use std::fs;
 
 use procfs_core::FromRead as _;
-use procfs_core::process::Stat;
+use procfs_core::process::{LimitValue, Limits, Stat};
 
 fn stat(pid: i32) -> Option<Stat> {
     Stat::from_file(format!("/proc/{pid}/stat")).ok()
@@ -14,14 +14,13 @@ pub(crate) fn all() -> impl Iterator<Item = Stat> {
     entries.filter_map(|entry| stat(entry.file_name().to_str()?.parse().ok()?))
 }
 
-/// Returns whether the process was started with this variable; `false` if its environment is not
-/// readable.
-pub(crate) fn has_variable(pid: i32, name: &str, value: &str) -> bool {
-    let variable = format!("{name}={value}");
-    let environ = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
-    environ
-        .split(|b| *b == 0)
-        .any(|entry| entry == variable.as_bytes())
+/// Returns the soft limit `RLIMIT_LOCKS` of a process; `None` if it is unlimited or not readable.
+pub(crate) fn lock_limit(pid: i32) -> Option<u64> {
+    let limits = Limits::from_file(format!("/proc/{pid}/limits")).ok()?;
+    match limits.max_file_locks.soft_limit {
+        LimitValue::Value(limit) => Some(limit),
+        LimitValue::Unlimited => None,
+    }
 }
 
 #[cfg(test)]

@@ -10,18 +10,14 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use slimfaas_config::plural::counted;
 
-use crate::child;
 use crate::manifest::{Manifest, STATE_MARKER as MARKER};
-use crate::procfs;
+use crate::mark::{self, Marks};
 
 const MARKER_SCHEMA: u32 = 2;
 const LOCK: &str = "lock";
 
 /// Maximum wait for the removal of an ephemeral directory, so that a hung disk allows an exit.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Variable that is set for every process, to recognize those that a killed `up` left behind.
-pub(crate) const STATE_VARIABLE: &str = "SLIMFAAS_LOCAL_STATE";
 
 /// The state directory cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -88,9 +84,9 @@ pub struct StateDirectory {
     path: PathBuf,
     persistent: bool,
     lock: File,
-    /// The value of [`STATE_VARIABLE`]. It names the lock's inode, since a running gateway in a
-    /// container may use the same path for another directory.
-    pub(crate) id: String,
+    /// The marks of all processes that are started from it. They depend on the lock's inode, since a
+    /// running gateway in a container may use the same path for another directory.
+    pub(crate) marks: Marks,
 }
 
 impl StateDirectory {
@@ -114,18 +110,13 @@ impl StateDirectory {
             path: path.clone(),
             persistent: manifest.state.persistent,
             lock,
-            id: format!("{}:{}:{}", path.display(), metadata.dev(), metadata.ino()),
+            marks: mark::of_directory((&path, metadata.dev(), metadata.ino())),
         };
 
-        // This gateway holds the lock, so a process with its id has outlived an earlier one. A
-        // gateway that has inherited the id would kill itself and the user's shell.
-        let has_inherited_id = procfs::has_variable(
-            std::process::id().cast_signed(),
-            STATE_VARIABLE,
-            &directory.id,
-        );
-        if !has_inherited_id {
-            let processes = child::kill_marked(STATE_VARIABLE, &directory.id);
+        // This gateway holds the lock, so a process with such a mark has outlived an earlier one. A
+        // gateway that has inherited the mark would kill itself and the user's shell.
+        if !mark::has_own(&directory.marks) {
+            let processes = mark::kill(&directory.marks);
             if processes > 0 {
                 tracing::warn!(processes, "killed processes of a previous run");
             }
@@ -237,11 +228,10 @@ impl Drop for StateDirectory {
 
 #[cfg(test)]
 mod tests {
-    use std::io::Read as _;
     use std::os::unix::process::{CommandExt, ExitStatusExt};
-    use std::process::{Command, Stdio};
+    use std::process::Command;
 
-    use rustix::process::{Pid, Signal, kill_process_group};
+    use rustix::process::{Pid, Resource, Rlimit, Signal, kill_process_group, prlimit};
 
     use super::*;
 
@@ -320,15 +310,17 @@ mod tests {
     #[cfg(target_os = "linux")]
     fn ends_processes_of_a_killed_run() {
         fn sleep(directory: &StateDirectory) -> std::process::Child {
-            let mut child = Command::new("/bin/sh")
-                .args(["-c", "sleep 60 & echo; wait"])
-                .env(STATE_VARIABLE, &directory.id)
-                .stdout(Stdio::piped())
+            let child = Command::new("sleep")
+                .arg("600")
                 .process_group(0)
                 .spawn()
                 .unwrap();
-            // The environment is readable only once the process runs.
-            child.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+
+            let limit = Rlimit {
+                current: Some(*directory.marks.end()),
+                maximum: None,
+            };
+            prlimit(Some(Pid::from_child(&child)), Resource::Locks, limit).unwrap();
             child
         }
 

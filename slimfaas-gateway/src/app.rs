@@ -437,7 +437,7 @@ impl Foundation {
                 .jobs
                 .as_ref()
                 .map(|jobs| Box::new(jobs.definitions.clone()) as _),
-            origin_policy: OriginPolicy::new(config),
+            origin_policy: OriginPolicy::new(config, source.process_origins.clone()),
             guarded_port,
             trusted_proxies: config.trusted_proxies.clone(),
             tenancy: Tenancy::of(config),

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use slimfaas_admin::create_token_file;
-use slimfaas_config::{Config, CorsOrigins, fixed_functions};
+use slimfaas_config::{Config, fixed_functions};
 use slimfaas_coordination::PeerDiscovery;
 use slimfaas_local::manifest::Manifest;
 use slimfaas_local::{
@@ -43,6 +43,8 @@ pub struct FunctionSource {
     pub(crate) identities: Option<Arc<dyn IdentityIndex>>,
     /// Changes when the result of `Orchestrator::dependency_ready` may have changed.
     pub(crate) dependency_changes: Option<watch::Receiver<u64>>,
+    /// The origins of the web pages that local processes serve, which may call functions.
+    pub(crate) process_origins: Option<watch::Receiver<Vec<String>>>,
     /// The other gateways; `None` if this one runs alone.
     pub(crate) peers: Option<PeerDiscovery>,
     /// Takes the store that this gateway leads; `None` if the orchestrator keeps no record of it.
@@ -77,7 +79,7 @@ pub fn local(
 ) -> Result<Vec<(Config, FunctionSource)>, StateError> {
     let state = StateDirectory::open(&manifest, should_clean_state)?;
     let common_config = with_local_state(config, &manifest, &state)?;
-    let mut node_configs: Vec<Config> = (0..manifest.nodes)
+    let node_configs: Vec<Config> = (0..manifest.nodes)
         .map(|node| gateway_config(node, &manifest, &common_config))
         .collect();
 
@@ -97,13 +99,6 @@ pub fn local(
         &common_config.namespace,
         options,
     );
-
-    // Web pages that the manifest's processes serve, such as a front end, may call functions.
-    for node_config in &mut node_configs {
-        if let CorsOrigins::Listed(origins) = &mut node_config.cors {
-            origins.extend(orchestrator.process_origins());
-        }
-    }
 
     Ok(local_gateways(&node_configs, &orchestrator, &registry))
 }
@@ -127,6 +122,7 @@ fn local_gateways(
             jobs: Some(Arc::<LocalOrchestrator>::clone(orchestrator)),
             identities: None,
             dependency_changes: Some(orchestrator.dependency_changes()),
+            process_origins: Some(orchestrator.process_origins()),
             peers: None,
             store_record: None,
             admin_token: None,
@@ -225,6 +221,7 @@ pub fn fixed(text: &str, config: &Config) -> Result<(FunctionSource, Vec<Problem
         jobs: None,
         identities: None,
         dependency_changes: None,
+        process_origins: None,
         peers: fixed_peers(config, &nodes),
         store_record: None,
         admin_token: None,

@@ -403,6 +403,31 @@ fn a_function_that_a_reload_adds_takes_no_host_name() -> Result<()> {
     Ok(())
 }
 
+#[test]
+fn the_page_of_a_process_may_call_while_the_manifest_lists_it() -> Result<()> {
+    let project = Project::new()?;
+    let (_gateway, address) = up(&project, "", "")?;
+    let path = project.dir.join("other.yaml");
+    let manifest = fs::read_to_string(&path)?;
+    let port = reserve_ports(1)?;
+    let is_allowed = || {
+        let request = format!(
+            "GET /function/app/ HTTP/1.1\r\nHost: localhost\r\nOrigin: http://localhost:{port}\r\n\r\n"
+        );
+        let answer = client::request(address, &request)?;
+        let is_readable = answer.header("access-control-allow-origin").is_some();
+        Ok::<_, anyhow::Error>(answer.status == 200 && is_readable)
+    };
+    assert!(!is_allowed()?);
+
+    let process = format!("processes:\n  web: {{command: [sleep, '600'], port: {port}}}\n");
+    fs::write(&path, manifest.clone() + &process)?;
+    wait_until("the page may call", LIMIT, is_allowed)?;
+
+    fs::write(&path, manifest)?;
+    wait_until("the page is rejected", LIMIT, || Ok(!is_allowed()?))
+}
+
 /// Returns the command lines of the processes that run in `dir`.
 fn processes_in(dir: &Path) -> Vec<String> {
     let all = fs::read_dir("/proc")

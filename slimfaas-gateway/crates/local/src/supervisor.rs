@@ -57,6 +57,8 @@ pub struct LocalOrchestrator {
     /// Automatic ports of `processes` by name. They outlast restarts, so that a front end keeps its
     /// origin.
     reserved_ports: Mutex<BTreeMap<String, PortLease>>,
+    /// The origins of the web pages that the entries of `processes` can serve.
+    process_origins: watch::Sender<Vec<String>>,
     pub(crate) launcher: Launcher,
     output: Output,
     /// Replicas for the worker to start; at most `REPLICAS_MAX` per function.
@@ -106,6 +108,7 @@ impl LocalOrchestrator {
 
             // Change notifications.
             dependency_generation: watch::Sender::new(0),
+            process_origins: watch::Sender::default(),
             manifest: watch::Sender::new(Arc::new(manifest.clone())),
             reload: options.reload,
         });
@@ -125,6 +128,7 @@ impl LocalOrchestrator {
         let manifest = Arc::new(manifest);
         self.reserve_ports(&manifest);
         self.manifest.send_replace(Arc::clone(&manifest));
+        self.update_process_origins(&manifest);
         self.announce_dependency_change();
         self.local_jobs.define(&self.namespace, &manifest.jobs);
 
@@ -200,18 +204,19 @@ impl LocalOrchestrator {
         self.functions.lock().get(id).cloned()
     }
 
-    /// Returns the origins of the web pages that entries of `processes` can serve, such as a front
-    /// end.
-    pub fn process_origins(&self) -> impl Iterator<Item = String> {
-        let ports: Vec<_> = self
-            .manifest()
-            .processes
-            .keys()
-            .filter_map(|name| self.process_port(name))
-            .collect();
-        ports.into_iter().flat_map(|port| {
+    /// Subscribes to the origins of the web pages that entries of `processes` can serve, such as a
+    /// front end.
+    pub fn process_origins(&self) -> watch::Receiver<Vec<String>> {
+        self.process_origins.subscribe()
+    }
+
+    fn update_process_origins(&self, manifest: &Manifest) {
+        let names = manifest.processes.keys();
+        let ports = names.filter_map(|name| self.process_port(name));
+        let origins = ports.flat_map(|port| {
             ["localhost", "127.0.0.1", "[::1]"].map(|host| format!("http://{host}:{port}"))
-        })
+        });
+        self.process_origins.send_replace(origins.collect());
     }
 
     /// Returns the port of an entry of `processes`; `None` if it has none, or the pool was

@@ -35,6 +35,7 @@ pub async fn connect(config: &mut Config) -> Result<FunctionSource, KubernetesEr
         jobs: Some(Arc::<KubeOrchestrator>::clone(&orchestrator)),
         identities: Some(Arc::<KubeOrchestrator>::clone(&orchestrator)),
         dependency_changes: Some(orchestrator.dependency_changes()),
+        process_origins: None,
         peers: Some(kubernetes_peers(&orchestrator, config)),
         store_record: Some(orchestrator.led_store()),
         admin_token: kubernetes_admin_token(&orchestrator, config),

@@ -12,6 +12,7 @@ use http::request;
 use http::uri::Authority;
 use slimfaas_config::{Config, CorsOrigins};
 use slimfaas_model::net::host::{Host, HostRules};
+use tokio::sync::watch;
 
 use crate::rejection::Untrusted;
 
@@ -22,16 +23,20 @@ const FETCH_DEST: HeaderName = HeaderName::from_static("sec-fetch-dest");
 /// The origins that the operator trusts, and the gateway's own host names.
 pub struct OriginPolicy {
     pub(crate) cors: CorsOrigins,
+    /// The origins of the pages that the processes of local mode serve. They count as listed.
+    process_origins: Option<watch::Receiver<Vec<String>>>,
     hosts: HostRules,
     /// True once local mode has logged a rejection.
     has_reported: AtomicBool,
 }
 
 impl OriginPolicy {
-    /// Reads the allowed origins and hosts from the configuration.
-    pub fn new(config: &Config) -> Self {
+    /// Reads the allowed origins and hosts from the configuration. Local mode adds the
+    /// `process_origins`, which change with its manifest.
+    pub fn new(config: &Config, process_origins: Option<watch::Receiver<Vec<String>>>) -> Self {
         Self {
             cors: config.cors.clone(),
+            process_origins,
             hosts: config.host_rules(),
             has_reported: AtomicBool::new(false),
         }
@@ -94,14 +99,25 @@ impl OriginPolicy {
         }
     }
 
-    /// Returns the CORS policy for a request. In local mode, the pages of functions may use the
-    /// gateway's own host.
+    /// Returns the CORS policy for a request. In local mode, the pages of functions and processes
+    /// may use the gateway's own host.
     pub(crate) fn cors_for(&self, head: &request::Parts) -> &CorsOrigins {
-        if self.is_local_mode() && self.is_from_local_function(head) {
+        if self.is_local_mode() && self.is_from_local_page(head) {
             &CorsOrigins::Any
         } else {
             &self.cors
         }
+    }
+
+    fn is_from_local_page(&self, head: &request::Parts) -> bool {
+        let origin = head.headers.get(header::ORIGIN);
+        origin.is_some_and(|origin| self.is_process_origin(origin))
+            || self.is_from_local_function(head)
+    }
+
+    fn is_process_origin(&self, origin: &HeaderValue) -> bool {
+        let origins = self.process_origins.as_ref();
+        origins.is_some_and(|origins| origins.borrow().iter().any(|one| one == origin))
     }
 
     /// Returns whether a page of a function sent the request. Each has a site of its own, on the
@@ -150,6 +166,7 @@ impl OriginPolicy {
             CorsOrigins::Any => false,
             CorsOrigins::Listed(listed) => {
                 listed.iter().any(|one| one.as_bytes() == origin.as_bytes())
+                    || self.is_process_origin(origin)
             }
         }
     }
@@ -223,6 +240,7 @@ mod tests {
             grants: None,
         };
         OriginPolicy {
+            process_origins: None,
             cors,
             hosts,
             has_reported: AtomicBool::new(false),
@@ -238,6 +256,7 @@ mod tests {
             grants: None,
         };
         OriginPolicy {
+            process_origins: None,
             cors,
             hosts,
             has_reported: AtomicBool::new(false),

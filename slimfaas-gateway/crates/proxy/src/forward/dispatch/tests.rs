@@ -125,7 +125,7 @@ fn gateway(registry: &Arc<Registry>) -> Gateway {
         identity_headers: Vec::new(),
         body_memory: Arc::new(BodyMemory::new(0)),
         connector: Arc::new(UpstreamConnector::new(false)),
-        origin_policy: OriginPolicy::new(&config),
+        origin_policy: OriginPolicy::new(&config, None),
         guarded_port: None,
         limits: config.limits,
         h2_windows: Arc::new(Semaphore::new(0)),

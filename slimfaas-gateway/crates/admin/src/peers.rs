@@ -14,9 +14,10 @@ use serde::{Deserialize, Serialize};
 use slimfaas_coordination::PeerServices;
 use slimfaas_model::net::peer::Peer;
 use slimfaas_peer::{CallError, CallKind, PeerClient};
-use slimfaas_platform::clock::{self, Instant};
+use slimfaas_platform::clock;
 use tokio::sync::{Semaphore, watch};
 
+use crate::api::stream::{PageStart, TrafficReport};
 use crate::merge::CallCounters;
 
 /// Maximum wait for a reply, which normally takes milliseconds.
@@ -32,8 +33,8 @@ const PERMIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A query to a peer. Queries and replies are JSON, like the API that they serve.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum StatusQuery {
-    /// The recent traffic of all functions.
-    Traffic,
+    /// A page of the recent traffic of all functions; without `from`, the first.
+    Traffic { from: Option<PageStart> },
     /// The replica changes of all functions.
     Steps,
     /// The history of one function.
@@ -127,12 +128,25 @@ impl StatusPeers {
 
     /// Asks all peers, for a worker or an operator.
     pub(crate) async fn ask<T: DeserializeOwned>(&self, query: &StatusQuery) -> PeerReplies<T> {
-        let request = Bytes::from(serde_json::to_vec(query).expect("a query is valid JSON"));
-        let deadline = clock::now() + REPLY_TIMEOUT;
+        self.ask_each(|address| self.call(address, query)).await
+    }
+
+    /// Asks all peers for their traffic. A peer counts as missing unless all its pages arrive.
+    pub(crate) async fn ask_traffic(&self) -> PeerReplies<TrafficReport> {
+        self.ask_each(|address| {
+            TrafficReport::from_pages(move |from| async move {
+                self.call(address, &StatusQuery::Traffic { from }).await
+            })
+        })
+        .await
+    }
+
+    async fn ask_each<T, F>(&self, ask: impl Fn(SocketAddr) -> F) -> PeerReplies<T>
+    where
+        F: Future<Output = Result<T, StatusReplyError>>,
+    {
         let peers = self.others();
-        let calls = peers
-            .iter()
-            .map(|peer| self.call(peer.address, request.clone(), deadline));
+        let calls = peers.iter().map(|peer| ask(peer.address));
 
         let mut replies = PeerReplies::default();
         for (peer, answer) in peers.iter().zip(join_all(calls).await) {
@@ -176,9 +190,10 @@ impl StatusPeers {
     async fn call<T: DeserializeOwned>(
         &self,
         address: SocketAddr,
-        request: Bytes,
-        deadline: Instant,
+        query: &StatusQuery,
     ) -> Result<T, StatusReplyError> {
+        let request = Bytes::from(serde_json::to_vec(query).expect("a query is valid JSON"));
+        let deadline = clock::now() + REPLY_TIMEOUT;
         let calling = self
             .client
             .call(address, CallKind::Status, request, deadline);

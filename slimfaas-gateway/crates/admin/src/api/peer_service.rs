@@ -45,7 +45,7 @@ impl PeerService for StatusService {
 
 fn answer(api: &Api, query: StatusQuery) -> Bytes {
     match query {
-        StatusQuery::Traffic => encode(&api.stream.traffic.report()),
+        StatusQuery::Traffic { from } => encode(&api.stream.traffic.page(from)),
         StatusQuery::Steps => encode(&api.history.all_steps()),
         StatusQuery::History { namespace, name } => {
             let id = FunctionId::new(&namespace, &name);

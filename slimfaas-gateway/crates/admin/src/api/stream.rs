@@ -37,10 +37,11 @@ use tokio::sync::mpsc::error::TrySendError;
 use self::collect::StatusCollector;
 pub use self::collect::StatusSources;
 use self::reading::StatusReading;
-use self::traffic::{OwnTraffic, TrafficReport};
+use self::traffic::OwnTraffic;
+pub(crate) use self::traffic::{PageStart, TrafficReport};
 use super::message::{ok, set_header};
 use crate::merge::CallCounters;
-use crate::peers::{PeerReplies, StatusPeers, StatusQuery};
+use crate::peers::{PeerReplies, StatusPeers};
 
 /// Messages that wait for a slow viewer. It then gets the whole state instead of further ones.
 const BUFFERED_MESSAGES_MAX: usize = 16;
@@ -230,7 +231,7 @@ impl StatusWorker {
 
             broadcast.drop_disconnected();
             let of_peers = match &self.peers {
-                Some(peers) if broadcast.shows_traffic() => peers.ask(&StatusQuery::Traffic).await,
+                Some(peers) if broadcast.shows_traffic() => peers.ask_traffic().await,
                 _ => PeerReplies::default(),
             };
 

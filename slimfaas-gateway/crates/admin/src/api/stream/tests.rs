@@ -87,6 +87,35 @@ fn report(
     }
 }
 
+#[tokio::test]
+async fn the_traffic_of_many_functions_reaches_a_peer_in_replies_of_the_allowed_size() {
+    let registry = Registry::new("shop");
+    for number in 0..6000 {
+        let name = format!("{number:x>250}");
+        registry.put(report(&name, Visibility::Public, 0, Vec::new()));
+    }
+    for function in registry.view().iter() {
+        function.live.direct.relayed.enter();
+    }
+    let traffic = OwnTraffic::new(&registry);
+    let reply_bytes_max = slimfaas_peer::CallKind::Status.limits().reply;
+    assert!(serde_json::to_vec(&traffic.report()).unwrap().len() > reply_bytes_max);
+
+    let received = TrafficReport::from_pages(|from| {
+        let reply = serde_json::to_vec(&traffic.page(from)).unwrap();
+        assert!(reply.len() <= reply_bytes_max);
+        std::future::ready(serde_json::from_slice(&reply))
+    });
+    let received = received.await.unwrap();
+
+    for function in registry.view().iter() {
+        assert_eq!(
+            received.function(&function.id).unwrap().relayed_connections,
+            1
+        );
+    }
+}
+
 fn function_row(report: FunctionReport, state: FunctionState, text: &str) -> FunctionRow {
     let registry = Registry::new("shop");
     registry.put(report);

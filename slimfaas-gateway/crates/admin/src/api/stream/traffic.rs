@@ -28,6 +28,10 @@ pub(super) const OUTSIDE: &str = "outside";
 const PERIOD_MS: u64 = 150_000;
 const PERIODS_PER_HOUR: u64 = 24;
 
+/// Size of the JSON at which a page ends. The last function exceeds it, and a peer's reply may have
+/// twice as much.
+const PAGE_BYTES: usize = 1 << 20;
+
 /// The traffic through this gateway.
 pub(crate) struct OwnTraffic {
     registry: Arc<Registry>,
@@ -71,6 +75,21 @@ pub(crate) struct TrafficReport {
     periods: BTreeMap<u64, PeriodCounts>,
 }
 
+/// A part of one gateway's [`TrafficReport`] that fits into a reply to a peer.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct TrafficPage {
+    report: TrafficReport,
+    /// `None` on the last page.
+    next: Option<PageStart>,
+}
+
+/// The first function of a page. Pages are sorted by function.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct PageStart {
+    namespace: String,
+    name: String,
+}
+
 /// The facts about a function that depend on the gateway through which it was called.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct FunctionTraffic {
@@ -111,13 +130,7 @@ impl OwnTraffic {
 
         let mut functions = BTreeMap::new();
         for function in view.iter() {
-            let traffic = FunctionTraffic {
-                cold_start: function.live.start.last_receipt(),
-                protection: function.live.protection.generation(),
-                relayed_connections: function.live.direct.relayed.get(),
-                ..recent.rates_of(function)
-            };
-            if traffic != FunctionTraffic::default() {
+            if let Some(traffic) = recent.traffic_of(function) {
                 functions.insert(function.id.to_string(), traffic);
             }
         }
@@ -126,6 +139,41 @@ impl OwnTraffic {
             functions,
             periods: recent.periods.clone(),
         }
+    }
+
+    /// Returns a page of [`Self::report`]. Only the first reads the counters, and has the periods.
+    pub(crate) fn page(&self, from: Option<PageStart>) -> TrafficPage {
+        let view = Arc::clone(&self.registry.view());
+        let mut functions = view.functions();
+        let mut recent = self.recent.lock();
+        let mut report = TrafficReport::default();
+
+        if let Some(PageStart { namespace, name }) = from {
+            let first = FunctionId::new(&namespace, &name);
+            functions = &functions[functions.partition_point(|function| function.id < first)..];
+        } else {
+            recent.sample(&view);
+            report.periods.clone_from(&recent.periods);
+        }
+
+        let mut bytes = 0;
+        for function in functions {
+            if bytes >= PAGE_BYTES {
+                let next = Some(PageStart {
+                    namespace: function.id.namespace.to_string(),
+                    name: function.id.name.to_string(),
+                });
+                return TrafficPage { report, next };
+            }
+
+            if let Some(traffic) = recent.traffic_of(function) {
+                let name = function.id.to_string();
+                let json = serde_json::to_vec(&(&name, &traffic)).expect("all keys are simple");
+                bytes += json.len();
+                report.functions.insert(name, traffic);
+            }
+        }
+        TrafficPage { report, next: None }
     }
 }
 
@@ -149,6 +197,20 @@ impl RecentTraffic {
         self.periods.entry(period).or_default().add(counts);
         self.periods
             .retain(|number, _| period.abs_diff(*number) < PERIODS_PER_HOUR);
+    }
+
+    /// Returns `None` if the function was not used.
+    fn traffic_of(&self, function: &Function) -> Option<FunctionTraffic> {
+        let traffic = FunctionTraffic {
+            cold_start: function.live.start.last_receipt(),
+            protection: function.live.protection.generation(),
+            relayed_connections: function.live.direct.relayed.get(),
+            ..self.rates_of(function)
+        };
+        if traffic == FunctionTraffic::default() {
+            return None;
+        }
+        Some(traffic)
     }
 
     fn rates_of(&self, function: &Function) -> FunctionTraffic {
@@ -198,6 +260,23 @@ impl RecentFunction {
 }
 
 impl TrafficReport {
+    /// Joins the pages of one gateway, each of which `fetch` returns.
+    pub(crate) async fn from_pages<E, F>(fetch: impl Fn(Option<PageStart>) -> F) -> Result<Self, E>
+    where
+        F: Future<Output = Result<TrafficPage, E>>,
+    {
+        let TrafficPage {
+            mut report,
+            mut next,
+        } = fetch(None).await?;
+        while next.is_some() {
+            let page = fetch(next).await?;
+            report.add(page.report);
+            next = page.next;
+        }
+        Ok(report)
+    }
+
     /// Adds the traffic through another gateway.
     pub(super) fn add(&mut self, other: Self) {
         for (name, traffic) in other.functions {

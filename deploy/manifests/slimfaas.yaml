@@ -251,6 +251,23 @@ rules:
     verbs: [get]
 ---
 # Source: slimfaas/templates/cluster-roles.yaml
+# Commands tell the gateways from a tenant's pods by their binding. This adds the permission to the roles view, edit and admin.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: slimfaas-view.slimfaas
+  labels:
+    app.kubernetes.io/name: slimfaas
+    app.kubernetes.io/instance: "slimfaas"
+    app.kubernetes.io/version: "0.1.0"
+    rbac.authorization.k8s.io/aggregate-to-view: "true"
+rules:
+  - apiGroups: [rbac.authorization.k8s.io]
+    resources: [clusterrolebindings]
+    resourceNames: [slimfaas-slimfaas]
+    verbs: [get]
+---
+# Source: slimfaas/templates/cluster-roles.yaml
 # Sleep needs neither Jobs nor logs. A namespace consents to them by a RoleBinding to one of these roles.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole

@@ -14,6 +14,7 @@ mod hostile {
     mod flood;
     mod fragments;
     mod gateways;
+    mod impostors;
     mod jobs;
     mod large_objects;
     mod namespace_shares;

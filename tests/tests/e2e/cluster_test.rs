@@ -235,6 +235,7 @@ impl Drop for TestedInstallation {
         let of_chart = format!("slimfaas-{namespace}");
         let jobs = format!("slimfaas-jobs.{namespace}");
         let logs = format!("slimfaas-logs.{namespace}");
+        let view = format!("slimfaas-view.{namespace}");
         let delete = [
             "delete",
             "--ignore-not-found",
@@ -242,6 +243,7 @@ impl Drop for TestedInstallation {
             &of_chart,
             &jobs,
             &logs,
+            &view,
             namespace,
         ];
         if let Err(error) = self.0.kubectl(&delete) {

@@ -53,6 +53,20 @@ roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: {{ $name
 subjects:
   - {kind: ServiceAccount, name: slimfaas, namespace: {{ $.Release.Namespace | quote }}}
 ---
+# Commands tell the gateways from a tenant's pods by their binding. This adds the permission to the roles view, edit and admin.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: slimfaas-view.{{ $.Release.Namespace }}
+  labels:
+    {{- include "slimfaas.labels" $ | nindent 4 }}
+    rbac.authorization.k8s.io/aggregate-to-view: "true"
+rules:
+  - apiGroups: [rbac.authorization.k8s.io]
+    resources: [clusterrolebindings]
+    resourceNames: [{{ $name }}]
+    verbs: [get]
+---
 # Sleep needs neither Jobs nor logs. A namespace consents to them by a RoleBinding to one of these roles.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole

@@ -7,6 +7,7 @@ use std::io;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::authorization::v1::ResourceAttributes;
 use k8s_openapi::api::core::v1::{Namespace, Pod, Secret};
+use k8s_openapi::api::rbac::v1::ClusterRoleBinding;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ListParams};
 use kube::config::KubeConfigOptions;
 use kube::{Api, Client, ResourceExt};
@@ -244,7 +245,7 @@ impl RemoteCluster {
     }
 
     /// Returns whether a gateway may scale workloads everywhere, which no tenant can grant.
-    /// Returns `false` if the user may not ask that.
+    /// Returns `false` if the user may neither ask that, nor read the chart's binding.
     pub(crate) async fn is_cluster_wide(&self, pod: &Pod) -> Result<bool, RemoteError> {
         let namespace = pod.namespace().unwrap_or_default();
         let spec = pod.spec.clone().unwrap_or_default();
@@ -258,7 +259,26 @@ impl RemoteCluster {
         };
 
         let review = rbac::review_access(self.client(), &namespace, &account, access);
-        Ok(unless_forbidden(review.await)?.flatten() == Some(true))
+        match unless_forbidden(review.await)? {
+            Some(is_allowed) => Ok(is_allowed == Some(true)),
+            None => self.has_cluster_role(&namespace, &account).await,
+        }
+    }
+
+    /// Returns whether the chart has bound the ClusterRole of gateways to a ServiceAccount. The chart
+    /// lets those who may view the cluster read that binding.
+    async fn has_cluster_role(&self, namespace: &str, account: &str) -> Result<bool, RemoteError> {
+        let name = format!("slimfaas-{namespace}");
+        let api = Api::<ClusterRoleBinding>::all(self.client());
+        let Some(binding) = unless_forbidden(api.get_opt(&name).await)?.flatten() else {
+            return Ok(false);
+        };
+
+        let mut subjects = binding.subjects.iter().flatten();
+        let is_bound = subjects.any(|subject| {
+            subject.namespace.as_deref() == Some(namespace) && subject.name == account
+        });
+        Ok(is_bound && binding.role_ref.name == name)
     }
 
     /// Lists what [`manifests`] examines: in the selected namespace, or else in all that

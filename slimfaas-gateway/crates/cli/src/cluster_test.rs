@@ -104,7 +104,7 @@ async fn connect(arguments: &TestArguments) -> Result<Testbed> {
     // The test runs the pod's image, so it must not be a tenant's.
     ensure!(
         cluster.is_cluster_wide(gateway.pod()).await?,
-        "the gateway in {} has no cluster-wide role, or you may not create SubjectAccessReviews",
+        "the gateway in {} has no cluster-wide role, or you may not read its ClusterRoleBinding",
         gateway.namespace()
     );
 

@@ -120,8 +120,7 @@ pub(super) async fn run(arguments: CheckArguments) -> Result<()> {
         ensure!(
             report.installations > 0,
             "found no gateway for these objects; let their namespace opt in by the annotation \
-             SlimFaas/Group=NAME (--as-group previews that), install a gateway, or ask \
-             for permission to list workloads"
+             SlimFaas/Group=NAME (--as-group previews that), or install a gateway"
         );
     }
     ensure!(failure_count == 0, "the check has failed");
@@ -139,8 +138,8 @@ async fn check_cluster(arguments: &CheckArguments) -> Result<CheckReport> {
     let origin = listing.origin();
     if origin == Origin::Tenant {
         note(
-            "You may not list the gateways, so this check assumes that one serves your namespace. \
-             `slimfaas status` shows whether one does.",
+            "You may not list the gateways or the agents, so this check assumes that they serve \
+             your namespace. `slimfaas status` shows whether they do.",
         );
     }
     let objects = std::mem::take(&mut listing.objects);

@@ -60,6 +60,9 @@ pub(crate) enum RemoteError {
     /// The options fit more than one installation.
     #[error("the cluster has several installations ({0}), so select one with --namespace")]
     Ambiguous(String),
+    /// The user may list no kind of workload.
+    #[error("you may not list the workloads of the namespace {0}")]
+    NoWorkloads(String),
     /// The selected namespace does not exist.
     #[error("the namespace {0} does not exist; see `kubectl get namespaces`")]
     NoNamespace(String),
@@ -93,14 +96,15 @@ pub(crate) struct ClusterObjects {
     pub(crate) objects: Vec<Value>,
     /// The kinds that the user may not list everywhere.
     pub(crate) forbidden: BTreeSet<String>,
+    /// The user may not list the gateways or the agents of all namespaces.
+    lacks_installations: bool,
     uids: BTreeSet<String>,
 }
 
 impl ClusterObjects {
     /// Returns whether the objects include all installations.
     pub(crate) fn origin(&self) -> Origin {
-        // A user who may not even list Deployments has nothing to check.
-        if self.forbidden.contains("StatefulSet") && !self.forbidden.contains("Deployment") {
+        if self.lacks_installations {
             Origin::Tenant
         } else {
             Origin::Cluster
@@ -285,7 +289,8 @@ impl RemoteCluster {
     /// the user may read.
     ///
     /// # Errors
-    /// Fails if the API server does not respond, or the selected namespace does not exist.
+    /// Fails if the API server does not respond, the selected namespace does not exist, or the user
+    /// may list no workloads.
     pub(crate) async fn objects(&self) -> Result<ClusterObjects, RemoteError> {
         let mut found = ClusterObjects::default();
         let namespaces = resource("", "v1", "Namespace");
@@ -294,12 +299,24 @@ impl RemoteCluster {
         for resource in namespaced_resources() {
             found.add(&resource, self.list_selected(&resource).await?);
         }
+        // A check of no workloads would pass.
+        let mut kinds = KINDS.iter().map(|info| info.api_resource().kind);
+        if kinds.all(|kind| found.forbidden.contains(&kind)) {
+            return Err(RemoteError::NoWorkloads(self.namespace().to_owned()));
+        }
 
         // Gateways and agents serve other namespaces than their own.
         for (resource, labels) in [
             (resource("apps", "v1", "StatefulSet"), GATEWAYS),
-            (resource("", "v1", "ServiceAccount"), INSTALLATION_LABEL),
             (resource("apps", "v1", "DaemonSet"), AGENTS),
+        ] {
+            let api = Api::all_with(self.client.clone(), &resource);
+            let listed = list(api, labels).await?;
+            found.lacks_installations |= listed.is_none();
+            found.add(&resource, listed);
+        }
+        for (resource, labels) in [
+            (resource("", "v1", "ServiceAccount"), INSTALLATION_LABEL),
             (resource("", "v1", "Node"), ""),
         ] {
             let api = Api::all_with(self.client.clone(), &resource);
@@ -590,6 +607,7 @@ mod tests {
                 "/apis/networking.istio.io/v1/namespaces/shop/destinationrules" => {
                     (200, vec![rule("shop")])
                 }
+                "/apis/apps/v1/namespaces/shop/deployments" => (200, Vec::new()),
                 _ => (FORBIDDEN, Vec::new()),
             };
 
@@ -613,5 +631,45 @@ mod tests {
     async fn reads_the_destination_rules_of_all_namespaces_if_it_may() {
         assert_eq!(namespaces_of_rules(200).await, ["edge", "shop"]);
         assert_eq!(namespaces_of_rules(FORBIDDEN).await, ["shop"]);
+    }
+
+    /// Returns the origin of `check --namespace shop` for a user who may list these paths.
+    async fn origin_with(allowed: &'static [&str]) -> Result<Origin, RemoteError> {
+        let server = tower::service_fn(move |request: http::Request<Body>| {
+            let path = request.uri().path().trim_start_matches("/apis/apps/v1/");
+            let code = if allowed.contains(&path) {
+                200
+            } else {
+                FORBIDDEN
+            };
+
+            let body = json!({"code": code, "metadata": {}, "items": []}).to_string();
+            let response = http::Response::builder().status(code);
+            std::future::ready(response.body(Body::from(body.into_bytes())))
+        });
+        let cluster = RemoteCluster {
+            client: Client::new(server, "default"),
+            namespace: Some("shop".to_owned()),
+        };
+
+        Ok(cluster.objects().await?.origin())
+    }
+
+    #[tokio::test]
+    async fn the_origin_says_whether_gateways_and_agents_were_listed() {
+        const OWN: &str = "namespaces/shop/statefulsets";
+
+        for (allowed, expected) in [
+            (&["namespaces/shop/deployments"][..], Origin::Tenant),
+            (&[OWN], Origin::Tenant),
+            (&[OWN, "statefulsets"], Origin::Tenant),
+            (&[OWN, "statefulsets", "daemonsets"], Origin::Cluster),
+        ] {
+            assert_eq!(origin_with(allowed).await.unwrap(), expected, "{allowed:?}");
+        }
+        assert!(matches!(
+            origin_with(&[]).await,
+            Err(RemoteError::NoWorkloads(_))
+        ));
     }
 }

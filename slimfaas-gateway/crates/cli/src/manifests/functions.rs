@@ -152,7 +152,7 @@ impl<'a> SimulatedGateway<'a> {
                 None => add_to_index(&mut index, object),
             }
             let is_keda = matches!(kind(object), "ScaledObject" | "HTTPScaledObject");
-            if is_keda && !inventory.is_cluster() {
+            if is_keda && !inventory.is_from_api_server() {
                 index.add(&keda_autoscaler(object));
             }
         }
@@ -241,7 +241,7 @@ impl<'a> SimulatedGateway<'a> {
 
     /// Warns of exclusions that match nothing. The caller may be among the objects that were not read.
     fn examine_exclusions(&self, object: &Value, id: &FunctionId, findings: &mut Vec<Finding>) {
-        let known = if self.inventory.is_cluster() {
+        let known = if self.inventory.is_from_api_server() {
             "a Deployment, StatefulSet, DaemonSet or CronJob (`slimfaas status` knows all kinds)"
         } else {
             "a job or a workload with replicas of this namespace in these manifests"

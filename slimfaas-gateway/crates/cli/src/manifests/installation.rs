@@ -46,7 +46,7 @@ pub(super) fn examine(inventory: &Inventory, findings: &mut Vec<Finding>) {
         relays::examine_gateway(inventory, &gateway.object, findings);
     }
 
-    if inventory.is_cluster()
+    if inventory.is_from_api_server()
         && let Some(agents) = inventory.agents()
     {
         examine_agents(inventory, agents, findings);
@@ -86,7 +86,7 @@ fn examine_option_sources(inventory: &Inventory, gateway: &Gateway, findings: &m
                  the check assumes their defaults"
             );
             findings.push(Finding::new(Severity::Note, &gateway.object, message));
-        } else if !inventory.is_cluster() && sources.config_map(name).is_empty() {
+        } else if !inventory.is_from_api_server() && sources.config_map(name).is_empty() {
             let message = format!(
                 "its options in the ConfigMap {name} were not examined; add it to the manifests"
             );
@@ -100,7 +100,7 @@ fn examine_replicas(inventory: &Inventory, gateway: &Value, findings: &mut Vec<F
     let ready = gateway["status"]["readyReplicas"].as_u64().unwrap_or(0);
 
     let is_healthy = replicas > 0 && ready >= replicas;
-    if inventory.is_cluster() && !is_healthy {
+    if inventory.is_from_api_server() && !is_healthy {
         let message = format!(
             "has {ready} of {} ready; see `kubectl describe pod {}-0` and its log",
             counted(replicas, "gateway"),

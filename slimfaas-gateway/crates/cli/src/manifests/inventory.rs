@@ -31,7 +31,7 @@ use super::variables::{VariableSources, variable_sources};
 pub(crate) enum Origin {
     /// An API server, so an object that is missing does not exist.
     Cluster,
-    /// Like `Cluster`, for a user who may not list the gateways and agents.
+    /// Like `Cluster`, for a user who may not list the gateways or the agents.
     Tenant,
     /// Files, which others may complete.
     Manifests,
@@ -283,7 +283,8 @@ impl Inventory {
             .map(str::to_owned)
     }
 
-    pub(super) fn is_cluster(&self) -> bool {
+    /// Returns whether the objects exist, and have a status, as opposed to manifests.
+    pub(super) fn is_from_api_server(&self) -> bool {
         self.origin != Origin::Manifests
     }
 

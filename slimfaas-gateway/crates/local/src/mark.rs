@@ -51,9 +51,11 @@ fn block(first: u64, free_bits: u32) -> Marks {
     first..=first + ((1 << free_bits) - 1)
 }
 
-/// Returns whether the hard limit leaves room for a mark, as it does by default.
+/// Returns whether a mark can be set. The hard limit must leave room for it, as it does by default,
+/// and a sandbox may reject any change of this limit.
 pub(crate) fn is_supported() -> bool {
-    getrlimit(Resource::Locks).maximum.is_none()
+    let limit = getrlimit(Resource::Locks);
+    limit.maximum.is_none() && setrlimit(Resource::Locks, limit).is_ok()
 }
 
 /// Marks this process and its future descendants.

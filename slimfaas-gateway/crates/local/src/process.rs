@@ -98,8 +98,8 @@ impl Launcher {
     pub(crate) fn new(wrapper: Option<PathBuf>, state: StateDirectory) -> Self {
         if !mark::is_supported() {
             tracing::warn!(
-                "the hard limit of file locks (`ulimit -Hx`) is not unlimited; daemons may outlive \
-                 the gateway"
+                "cannot mark processes, since the limit of file locks (`ulimit -Hx`) is not \
+                 unlimited or cannot be set; daemons may outlive the gateway"
             );
         }
 

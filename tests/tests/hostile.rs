@@ -35,6 +35,7 @@ mod hostile {
     mod together;
     mod token;
     mod triggers;
+    mod uninstall;
     mod webhooks;
     mod wishes;
 }

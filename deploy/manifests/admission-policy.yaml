@@ -145,14 +145,14 @@ spec:
       expression: >-
         object.metadata.?ownerReferences.orValue([]).filter(owner, owner.apiVersion == 'rbac.authorization.k8s.io/v1'
         && owner.kind + '/' + owner.name in ['ClusterRoleBinding/slimfaas-slimfaas', 'RoleBinding/slimfaas-services'])
-    # The labels that a request adds to a ConfigMap. Those that a mutating webhook gives a new one have no field manager.
+    # The labels that a request adds to a ConfigMap. Those that a mutating webhook adds have no field manager.
     - name: labels
       expression: object.metadata.?labels.orValue({})
     - name: addsForeignLabel
       expression: >-
         variables.labels.exists(key, !(key == 'app.kubernetes.io/managed-by' && variables.labels[key] == 'slimfaas')
-        && (oldObject != null ? oldObject.metadata.?labels[?key] != variables.labels[?key]
-        : !has(object.metadata.managedFields)
+        && (oldObject == null || oldObject.metadata.?labels[?key] != variables.labels[?key])
+        && (!has(object.metadata.managedFields)
         || object.metadata.managedFields.exists(entry, entry.?fieldsV1[?'f:metadata'][?'f:labels'][?('f:' + key)].hasValue())))
     # The pod of a new Job.
     - name: createsJob

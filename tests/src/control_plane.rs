@@ -35,10 +35,15 @@ pub struct ControlPlane {
 impl ControlPlane {
     /// Starts both processes on loopback, and waits until the API server is ready.
     pub fn start() -> Result<Self> {
+        Self::start_with(&[])
+    }
+
+    /// Like [`Self::start`], with further `options` of the API server.
+    pub fn start_with(options: &[&str]) -> Result<Self> {
         let scratch = Scratch::new("control-plane")?;
         let etcd = start_etcd(scratch.path())?;
         let plane = Self {
-            api_server: start_api_server(scratch.path(), &etcd)?,
+            api_server: start_api_server(scratch.path(), &etcd, options)?,
             _etcd: etcd,
             scratch,
         };
@@ -217,7 +222,7 @@ fn start_etcd(dir: &Path) -> Result<Server> {
     Server::start("etcd", &mut etcd, address, dir)
 }
 
-fn start_api_server(dir: &Path, etcd: &Server) -> Result<Server> {
+fn start_api_server(dir: &Path, etcd: &Server, options: &[&str]) -> Result<Server> {
     let key = rcgen::KeyPair::generate()?;
     fs::write(dir.join("accounts.key"), key.serialize_pem())?;
     fs::write(dir.join("accounts.pub"), key.public_key_pem())?;
@@ -246,7 +251,8 @@ fn start_api_server(dir: &Path, etcd: &Server) -> Result<Server> {
             "--allow-privileged=true",
             // These wait for controllers.
             "--disable-admission-plugins=ServiceAccount,StorageObjectInUseProtection",
-        ]);
+        ])
+        .args(options);
     Server::start("kube-apiserver", &mut server, address, dir)
 }
 

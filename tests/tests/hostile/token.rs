@@ -155,6 +155,87 @@ fn the_token_creates_no_config_map_with_a_foreign_label_or_immutable() -> Result
     Ok(())
 }
 
+#[test]
+fn a_label_from_mutating_admission_blocks_no_write_of_a_config_map() -> Result<()> {
+    let plane = ControlPlane::start_with(&[
+        "--feature-gates=MutatingAdmissionPolicy=true",
+        "--runtime-config=admissionregistration.k8s.io/v1beta1=true",
+    ])?;
+    plane.install(&[])?;
+    wait_until_confined(&plane, "default")?;
+    let token = plane.token("slimfaas", "slimfaas")?;
+    let kubeconfig = plane.write_kubeconfig("gateway", &token)?;
+    let scratch = Scratch::new("token")?;
+    let file = scratch.path().join("object.json");
+
+    let write = |arguments: &[&str]| -> Result<String> {
+        let output = Command::new(tools::find("kubectl")?)
+            .args(arguments)
+            .args(["-nslimfaas", "--output=jsonpath={.metadata.labels.team}"])
+            .env("KUBECONFIG", &kubeconfig)
+            .output()?;
+        let error = String::from_utf8(output.stderr)?;
+        ensure!(output.status.success(), "{error}");
+        Ok(String::from_utf8(output.stdout)?)
+    };
+    let apply = |name: &str| {
+        let metadata =
+            json!({"name": name, "labels": {"app.kubernetes.io/managed-by": "slimfaas"}});
+        let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata});
+        fs::write(&file, object.to_string())?;
+        write(&["apply", "--server-side", &format!("-f={}", file.display())])
+    };
+    let patch = |patch: Value| {
+        let patch = format!("--patch={patch}");
+        write(&["patch", "configmap/slimfaas-sleep", "--type=merge", &patch])
+    };
+
+    // The ConfigMap is older than the cluster's rule, and a controller has labelled it.
+    apply("slimfaas-sleep")?;
+    plane.kubectl(&["label", "-nslimfaas", "configmap/slimfaas-sleep", "a=b"])?;
+    label_all_config_maps(&plane)?;
+
+    assert_eq!(patch(json!({"data": {"web": "3"}}))?, "shop");
+    assert_eq!(apply("slimfaas-status")?, "shop");
+
+    // A request that brings its own list of field managers is still added to it.
+    let forged = json!({
+        "manager": "other", "operation": "Update", "apiVersion": "v1",
+        "fieldsType": "FieldsV1", "fieldsV1": {"f:data": {"f:web": {}}},
+    });
+    let metadata = json!({"labels": {"grafana_datasource": "1"}, "managedFields": [forged]});
+    let error = patch(json!({"metadata": metadata})).expect_err("a foreign label");
+    assert!(error.to_string().contains("may not label"), "{error}");
+    Ok(())
+}
+
+/// Gives each ConfigMap the label `team=shop` when it is written, as a policy engine's webhook would.
+fn label_all_config_maps(plane: &ControlPlane) -> Result<()> {
+    const API: &str = "admissionregistration.k8s.io/v1beta1";
+    let rule = json!({
+        "apiGroups": [""], "apiVersions": ["v1"], "resources": ["configmaps"],
+        "operations": ["CREATE", "UPDATE"],
+    });
+    let expression = "Object{metadata: Object.metadata{labels: {'team': 'shop'}}}";
+    let mutation = json!({"patchType": "ApplyConfiguration", "applyConfiguration": {"expression": expression}});
+    plane.create(&json!({
+        "apiVersion": API, "kind": "MutatingAdmissionPolicy", "metadata": {"name": "team"},
+        "spec": {
+            "matchConstraints": {"resourceRules": [rule]},
+            "reinvocationPolicy": "Never", "mutations": [mutation],
+        },
+    }))?;
+    plane.create(&json!({
+        "apiVersion": API, "kind": "MutatingAdmissionPolicyBinding", "metadata": {"name": "team"},
+        "spec": {"policyName": "team"},
+    }))?;
+
+    let probe = ["create", "configmap", "probe", "--dry-run=server", "-ojson"];
+    Wait::new("the mutation", Duration::from_secs(60))
+        .retrying_errors()
+        .until(|| Ok(plane.kubectl(&probe)?.contains("shop")))
+}
+
 /// Returns the cells of the page's table, by the first cell of their row.
 fn read_table() -> Result<BTreeMap<String, Vec<String>>> {
     let page = fs::read_to_string(deploy().with_file_name("docs/operations/security.md"))?;

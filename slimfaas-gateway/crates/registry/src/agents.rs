@@ -23,6 +23,10 @@ pub(crate) const AGENT_TIMEOUT: Duration = Duration::from_secs(30);
 /// agent.
 pub(crate) const NODE_TTL: Duration = Duration::from_secs(600);
 
+/// Time without a report after which a node may have been removed, if the other agents count fewer
+/// nodes.
+const REMOVAL_SILENCE: Duration = Duration::from_secs(3);
+
 /// The relation between this gateway and the node agents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AgentPresence {
@@ -111,18 +115,15 @@ impl NodeAgents {
     /// Returns whether each node that should have an agent confirms a closing for this many slices.
     pub fn is_confirmed_everywhere(&self, closing: u64, slices: usize, now: Tick) -> bool {
         let nodes = self.nodes.lock();
-        let mut recent = nodes.values().filter(|last| last.is_recent(now));
-
-        let expected = recent.clone().map(|last| last.agents).max().unwrap_or(1);
-        let do_all_report = recent.clone().count() >= expected as usize;
-        do_all_report && recent.all(|last| last.confirms(closing, slices))
+        all_expected_confirm(&nodes, now, |last| last.confirms(closing, slices))
     }
 
     /// Returns whether all reporting agents confirm the handover of a slice.
     pub fn confirm_handover(&self, slice: u64, now: Tick) -> bool {
         let nodes = self.nodes.lock();
+        let confirms = |last: &LastReport| last.handovers.contains(&slice);
         let mut recent = nodes.values().filter(|last| last.is_recent(now));
-        recent.all(|last| last.handovers.contains(&slice))
+        recent.all(confirms) || all_expected_confirm(&nodes, now, confirms)
     }
 
     /// Waits for a report that confirms a handover. Only one task may wait.
@@ -171,6 +172,26 @@ impl NodeAgents {
             AgentPresence::Absent
         }
     }
+}
+
+/// Returns whether as many agents confirm as they expect to exist, and no further one reports. The
+/// last report of a removed node still counts that node, so its number is ignored.
+fn all_expected_confirm(
+    nodes: &BTreeMap<String, LastReport>,
+    now: Tick,
+    confirms: impl Fn(&LastReport) -> bool,
+) -> bool {
+    let mut confirmations = 0;
+    let mut expected = 1;
+    for last in nodes.values().filter(|last| last.is_recent(now)) {
+        if confirms(last) {
+            confirmations += 1;
+            expected = expected.max(last.agents);
+        } else if last.at.until(now) < REMOVAL_SILENCE {
+            return false;
+        }
+    }
+    confirmations >= expected
 }
 
 #[cfg(test)]
@@ -230,5 +251,29 @@ mod tests {
         };
         agents.record_report(&leaving, now);
         assert!(!agents.is_tagging("a", now));
+    }
+
+    #[test]
+    fn a_silent_node_is_awaited_only_while_the_other_agents_count_it() {
+        let start = Tick(1_000_000);
+
+        for (counted, silence, expected) in [
+            (1, REMOVAL_SILENCE, true),
+            (2, REMOVAL_SILENCE, false),
+            (1, Duration::ZERO, false),
+        ] {
+            let agents = NodeAgents::default();
+            let now = start + silence;
+            let remaining = NodeReport {
+                agents: counted,
+                handovers: vec![9],
+                ..report("remaining", &[7])
+            };
+            agents.record_report(&report("removed", &[]), start);
+            agents.record_report(&remaining, now);
+
+            assert_eq!(agents.is_confirmed_everywhere(7, 1, now), expected);
+            assert_eq!(agents.confirm_handover(9, now), expected);
+        }
     }
 }

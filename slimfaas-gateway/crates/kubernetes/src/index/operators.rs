@@ -11,6 +11,7 @@ use slimfaas_model::scaling::operator::{Controlled, OperatedState};
 
 use super::multi_map::MultiMap;
 use super::pods::PodIndex;
+use super::tracked_pod::TrackedPod;
 use super::workloads::ParsedFunction;
 
 /// The namespace and the UID of a controller. An owner reference cannot cross namespaces.
@@ -152,7 +153,10 @@ pub(super) fn operated_state(
     parsed: &ParsedFunction,
 ) -> Option<OperatedState> {
     // CloudNativePG leaves its condition as it is during a hibernation.
-    let is_ready = workload.operator.as_ref()?.is_ready && workload.replicas_requested > 0;
+    let resource = workload.operator.as_ref()?;
+    let is_ready = resource.is_ready && workload.replicas_requested > 0;
+    let mut own_pods = pods.of_workload(workload).peekable();
+    let are_pods_ready = own_pods.peek().is_some() && own_pods.all(TrackedPod::is_ready);
 
     let mut pods_by_service = BTreeMap::new();
     for service in &parsed.services {
@@ -166,6 +170,7 @@ pub(super) fn operated_state(
     }
     Some(OperatedState {
         is_ready,
+        has_assigned_roles: resource.row.ready_condition.is_some() && is_ready && are_pods_ready,
         pods_by_service,
     })
 }

@@ -75,6 +75,8 @@ pub struct OperatedPods {
 pub struct OperatedState {
     /// The row's readiness condition holds.
     pub is_ready: bool,
+    /// The row has a readiness condition, which holds, and all pods are ready.
+    pub has_assigned_roles: bool,
     /// Names of the pods behind each Service that selects by a role, by the Service's name.
     pub pods_by_service: BTreeMap<Arc<str>, Vec<Arc<str>>>,
 }

@@ -91,6 +91,15 @@ impl WorkloadState {
             .and_then(|operated| operated.pods_by_service.get(service))
             .is_some_and(|pods| pods.contains(pod))
     }
+
+    /// Returns whether the operator has given no pod the role by which a Service selects, and is
+    /// not expected to.
+    pub fn lacks_role(&self, service: &str) -> bool {
+        self.operated.as_ref().is_some_and(|operated| {
+            let pods = operated.pods_by_service.get(service);
+            operated.has_assigned_roles && pods.is_some_and(Vec::is_empty)
+        })
+    }
 }
 
 /// The steps from a request for replicas until other workloads can use them, in order.

@@ -22,6 +22,10 @@ use crate::upstream::slot::{SlotUse, WaitingRequest};
 /// group, or an agent may have yet to report that a Job is behind a call during `OnClick`.
 const DECISION_GRACE: Duration = Duration::from_secs(5);
 
+/// Time for which a call waits for a role that no pod of a ready resource has. The operator's
+/// condition may still be the one from before the sleep.
+const ROLE_GRACE: Duration = Duration::from_secs(15);
+
 /// The limits of a wait for a function.
 #[derive(Clone, Copy)]
 pub(crate) struct WakePolicy {
@@ -165,6 +169,8 @@ async fn until_serving(
     caller: Option<&Connection>,
 ) -> Result<Arc<Function>, Rejection> {
     let grace_end = clock::now() + DECISION_GRACE;
+    let role_service = caller.and_then(role_service_of);
+    let mut role_expected_at = clock::now();
     loop {
         // Subscribe before reading the view, so that no change is missed.
         let changed = function.live.changed();
@@ -193,8 +199,15 @@ async fn until_serving(
             });
         }
 
-        // No change ends the grace of a call to a function that is still off.
+        if !role_service.is_some_and(|service| current.workload.lacks_role(service)) {
+            role_expected_at = clock::now();
+        } else if clock::now() >= role_expected_at + ROLE_GRACE {
+            return Err(Rejection::ConnectFailed);
+        }
+
+        // No change ends the grace of a call to a role, or to a function that is still off.
         let is_settled = matches!(role, CallerRole::Outsider | CallerRole::Insider)
+            && role_service.is_none()
             && !current.live.decision().is_off();
         if is_settled {
             changed.await;
@@ -202,6 +215,12 @@ async fn until_serving(
             let _ = tokio::time::timeout(IDENTIFY_INTERVAL, changed).await;
         }
     }
+}
+
+/// Returns the name of the caller's Service, if that selects pods by a role.
+fn role_service_of(caller: &Connection) -> Option<&str> {
+    let target = caller.pod_client()?.authorization.target();
+    target.role_service.as_deref()
 }
 
 /// Rejects a call unless it may start the function, or wait for its start. During `OnClick`, that

@@ -153,6 +153,7 @@ mod tests {
         let mut operated = Function::clone(&function);
         operated.workload.operated = Some(Arc::new(OperatedState {
             is_ready: true,
+            has_assigned_roles: true,
             pods_by_service: [("db-rw".into(), vec!["db-1".into()])].into(),
         }));
         let primary = ServiceTarget {

@@ -107,6 +107,40 @@ fn a_service_leads_only_to_the_pods_with_its_role() {
 }
 
 #[test]
+fn a_role_is_lacking_only_once_the_resource_and_all_its_pods_are_ready() {
+    let second_pod = |is_ready| match is_ready {
+        true => ready_pod("2", "Db/db", "10.0.0.2"),
+        false => unready_pod("2", "Db/db", "10.0.0.2"),
+    };
+
+    for (role, is_ready, are_pods_ready, expected) in [
+        ("replica", true, true, true),
+        ("primary", true, true, false),
+        ("replica", false, true, false),
+        ("replica", true, false, false),
+    ] {
+        let mut index = index_with_group();
+        let mut resource = with_pods(&json!({}));
+        resource.operator.as_mut().unwrap().is_ready = is_ready;
+        index.put_workload(resource);
+
+        let service = json!({
+            "metadata": {"uid": "db", "namespace": DEMO, "name": "db"},
+            "spec": {"selector": {"db": "db", "role": role}, "ports": [{"port": 5000}]},
+        });
+        index.set_service(&"db".into(), ServiceFacts::of(decoded(&service)));
+        index.put_pod(PodFacts {
+            labels: CompactLabels::of(&[("role".to_owned(), "primary".to_owned())].into()),
+            ..ready_pod("1", "Db/db", "10.0.0.1")
+        });
+        index.put_pod(second_pod(are_pods_ready));
+
+        let state = index.report(&id("db")).unwrap().workload;
+        assert_eq!(state.lacks_role("db"), expected, "{role} {is_ready}");
+    }
+}
+
+#[test]
 fn an_owned_workload_stops_through_its_resource() {
     let mut index = index_with_group();
     index.put_workload(owned("server"));

@@ -1,5 +1,9 @@
 //! Tests of the wait for a wake, and of the repeats after it.
 
+use slimfaas_model::scaling::operator::OperatedState;
+use slimfaas_model::scaling::workload::WorkloadState;
+use slimfaas_model::service::{FunctionServices, ServiceState, ServiceStatus, ServiceTarget};
+
 use super::*;
 
 /// A safe request to a proxy that answers 503 until it has noticed its backend.
@@ -124,4 +128,67 @@ async fn a_function_that_has_woken_without_a_backend_gets_no_repeat() {
 
         assert_eq!(answer(&spec, 0, 5, 12).await, Some(503));
     }
+}
+
+/// Publishes a resource whose Service `db-ro` selects no pod.
+fn put_without_replica(registry: &Registry, has_assigned_roles: bool) -> Arc<Function> {
+    let function = put_pods(registry, member(), &["primary"], 1);
+    let operated = OperatedState {
+        is_ready: true,
+        has_assigned_roles,
+        pods_by_service: [("db-ro".into(), Vec::new())].into(),
+    };
+    registry.put(FunctionReport {
+        id: function.id.clone(),
+        kind: function.kind,
+        created: 0,
+        spec: Arc::clone(&function.spec),
+        problems: Arc::default(),
+        image: None,
+        replicas_requested: 1,
+        autoscaler: None,
+        workload: WorkloadState {
+            operated: Some(Arc::new(operated)),
+            ..WorkloadState::default()
+        },
+        pods: function.pods.clone(),
+    });
+
+    let service = ServiceStatus {
+        name: "db-ro".to_owned(),
+        port: Some(80),
+        state: ServiceState::Waking,
+        reason: String::new(),
+    };
+    let services = FunctionServices {
+        all: vec![service],
+        ..FunctionServices::default()
+    };
+    registry.set_services(&function.id, services);
+    function
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_to_a_role_that_no_pod_has_fails_soon_after_the_resource_is_ready() {
+    let registry = Registry::new("shop");
+    let (_trigger, drain) = drain::channel();
+    let mut connection = connect(gateway(&registry), drain).await;
+    let function = put_without_replica(&registry, false);
+    connection.service = connection.authorize_service(&ServiceTarget {
+        function: function.id.clone(),
+        pod_port: Some(80),
+        pod: None,
+        role_service: Some("db-ro".into()),
+        includes_unready_pods: false,
+    });
+    assert!(connection.service.is_some());
+
+    let mut waiting = std::pin::pin!(wake::wait_as_caller(&connection, &function));
+    let pause = Duration::from_secs(30);
+    assert!(tokio::time::timeout(pause, &mut waiting).await.is_err());
+
+    put_without_replica(&registry, true);
+    let pause = Duration::from_secs(10);
+    assert!(tokio::time::timeout(pause, &mut waiting).await.is_err());
+    assert!(matches!(waiting.await, Err(Rejection::ConnectFailed)));
 }

@@ -72,7 +72,7 @@ impl Sum for Resources {
 /// The state of a function's requests. All zero outside of Kubernetes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FunctionResources {
-    /// Requests of the pod template.
+    /// Requests of the pod template. All pods of an operator's resource are one replica.
     pub per_replica: Resources,
     /// Requests that frozen pods have released, as their kubelets confirm.
     pub released: Resources,

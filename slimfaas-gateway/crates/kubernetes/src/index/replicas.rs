@@ -139,9 +139,15 @@ impl<'a> FunctionReplicas<'a> {
 
         // A LimitRange or a sidecar adds to the template. A frozen pod may have less.
         let of_template = workload.function.as_ref().map(|parts| parts.requests);
-        let of_pods = self.iter().map(|pod| pod.facts.total_requests);
+        let requests = self.iter().map(|pod| pod.facts.total_requests);
+        // An operator's resource counts as one replica, however many pods it has.
+        let of_pods = match workload.operator {
+            Some(_) => Some(requests.sum()),
+            None => requests.reduce(Resources::max_of_each),
+        };
         let before_sleep = workload.record.as_ref().and_then(|record| record.sleep);
         let per_replica = of_pods
+            .into_iter()
             .chain(of_template)
             .chain(before_sleep.map(|sleep| sleep.requests))
             .reduce(Resources::max_of_each);

@@ -3,6 +3,7 @@
 use slimfaas_config::workload_kinds;
 use slimfaas_kube_objects::network_policy::CompactLabels;
 use slimfaas_model::plan::{PodData, PodDrain, ScaleToZero};
+use slimfaas_model::resources::Resources;
 
 use super::*;
 use crate::record_rules::{Echo, RecordAction, SleepObject};
@@ -212,5 +213,36 @@ fn a_wake_waits_for_the_operators_stop_unless_that_stalls() {
 
         let state = index.report(&id("db")).unwrap().workload;
         assert_eq!(state.awaits_stop, expected, "after {now} s");
+    }
+}
+
+#[test]
+fn the_stop_of_a_resource_saves_the_requests_of_all_its_pods() {
+    let per_pod = Resources {
+        cpu_millis: 100,
+        memory_bytes: 1 << 20,
+    };
+
+    for (workloads, member, controller) in [
+        (vec![with_pods(&json!({}))], "db", "Db/db"),
+        (
+            vec![with_workload(3, &json!({})), owned("server")],
+            "server",
+            "StatefulSet/server",
+        ),
+    ] {
+        let mut index = index_with_group();
+        for workload in workloads {
+            index.put_workload(workload);
+        }
+        for uid in ["1", "2", "3"] {
+            index.put_pod(PodFacts {
+                total_requests: per_pod,
+                ..ready_pod(uid, controller, &format!("10.0.0.{uid}"))
+            });
+        }
+
+        let resources = index.replicas(&id(member)).resources();
+        assert_eq!(resources.per_replica, per_pod.times(3), "{member}");
     }
 }

@@ -124,6 +124,8 @@ pub struct KubeOrchestrator {
     pub(crate) pod_addresses: Arc<PodAddresses>,
     /// The workload that runs the gateways, once this gateway's pod was found.
     pub(crate) gateway_workload: OnceLock<PodOwner>,
+    /// Notified when the CustomResourceDefinition of one of the options' `policy_kinds` changes.
+    pub(crate) policy_definitions: watch::Sender<()>,
     /// End of the latest known term of any leader; `None` before the election.
     pub(crate) lease_expiry: watch::Sender<Option<Instant>>,
 
@@ -184,6 +186,7 @@ impl KubeOrchestrator {
             pod_addresses: Arc::clone(&index.pods.by_ip),
             index: RwLock::new(index),
             gateway_workload: OnceLock::new(),
+            policy_definitions: watch::Sender::new(()),
             lease_expiry: watch::Sender::new(None),
 
             // The worker takes these when it starts their tasks.

@@ -9,6 +9,7 @@ use futures::stream::{BoxStream, StreamExt};
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::core::v1::{Event as ClusterEvent, Namespace};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use kube::api::DynamicObject;
 use kube::runtime::watcher;
 use kube::{Api, Client, ResourceExt};
 use slimfaas_config::annotations::NamespaceAnnotations;
@@ -41,8 +42,9 @@ use slimfaas_kube_objects::workload::claims::ClaimFacts;
 use slimfaas_kube_objects::workload::record::{NamespaceRecords, RECORDS};
 use slimfaas_model::function::{CustomKind, WorkloadKind};
 use slimfaas_model::problem::Problem;
+use tokio::sync::watch;
 
-use crate::intake::{Charged, FactIntake, FactPurpose, TenantChange};
+use crate::intake::{Charged, FactPurpose, TenantChange};
 use crate::state::KubeOrchestrator;
 
 /// Memory of a function in the registry, the scaler and the reconcilers, in bytes.
@@ -290,7 +292,7 @@ impl WatchedKind {
             Self::Workloads(kind @ WorkloadKind::Custom(_)) => {
                 let read = move |object| Workload::of_object(kind, object);
                 let api = dynamic_api(client, scope, &KindInfo::of(kind).api_resource());
-                self.follow_api(&kube.intake, api, read, Change::Workload)
+                self.follow_api(kube, api, read, Change::Workload)
             }
             // Built-in kinds reach their readers without the cost of a `DynamicObject`.
             Self::Workloads(WorkloadKind::Deployment) => {
@@ -314,11 +316,11 @@ impl WatchedKind {
             Self::Ingresses => self.follow(kube, IngressFacts::of, Change::Ingress),
             Self::DestinationRules => {
                 let api = dynamic_api(client, scope, &destination_rule::api_resource());
-                self.follow_api(&kube.intake, api, SubsetRule::of, Change::SubsetRule)
+                self.follow_api(kube, api, SubsetRule::of, Change::SubsetRule)
             }
             Self::Policies => self.follow(kube, PolicyFacts::of, Change::Policy),
             Self::PluginPolicies(kind) => self.follow_plugin_policies(kube, kind),
-            Self::Extensions(kind) => follow_extensions(client, kind),
+            Self::Extensions(kind) => follow_extensions(kube, kind),
             Self::Services => self.follow(kube, ServiceFacts::of, Change::Service),
         }
     }
@@ -336,12 +338,12 @@ impl WatchedKind {
         );
         let read = move |object| PluginPolicy::of(kind, object);
         if kind.scope == ResourceScope::Namespaced {
-            return self.follow_api(&kube.intake, api, read, Change::PluginPolicy);
+            return self.follow_api(kube, api, read, Change::PluginPolicy);
         }
 
         // No tenant can write these, so they bypass the intake.
         without_tenant(into_changes(
-            self.events(api.collection()),
+            self.events(api.collection(), kube.policy_definitions.clone()),
             move |object| read(object).map(Box::new).map(Change::PluginPolicy),
             move |notice| Change::Notice(self, notice),
         ))
@@ -357,25 +359,30 @@ impl WatchedKind {
         K: Watchable<Scope = NamespaceResourceScope, DynamicType = ()>,
     {
         let api = api::<K>(&kube.clients.background, &kube.namespaces.scope());
-        self.follow_api(&kube.intake, api, read, change)
+        self.follow_api(kube, api, read, change)
     }
 
     fn follow_api<K: Watchable, Facts: 'static>(
         self,
-        intake: &Arc<FactIntake>,
+        kube: &KubeOrchestrator,
         api: Api<K>,
         read: impl Fn(K) -> Option<Facts> + Clone + Send + 'static,
         change: fn(Box<Facts>) -> Change,
     ) -> ChangeStream {
-        intake.follow_with(
+        let policy_definitions = kube.policy_definitions.clone();
+        kube.intake.follow_with(
             api,
-            move |objects| self.events(objects),
+            move |objects| self.events(objects, policy_definitions.clone()),
             move |object| read(object).map(Box::new).map(change),
             move |notice| Change::Notice(self, notice),
         )
     }
 
-    fn events<K: Watchable>(self, objects: Collection<K>) -> WatchEvents<K> {
+    fn events<K: Watchable>(
+        self,
+        objects: Collection<K>,
+        policy_definitions: watch::Sender<()>,
+    ) -> WatchEvents<K> {
         let config = match self {
             Self::Records => config().fields(&format!("metadata.name={RECORDS}")),
             Self::Wishes => config().fields(&format!("metadata.name={WISHES}")),
@@ -396,9 +403,35 @@ impl WatchedKind {
 
         stream::repeat(objects)
             .map(move |objects| with_backoff(objects.watch(config.clone()), permission))
+            .map(move |events| match self {
+                Self::PluginPolicies(_) => until_defined(events, policy_definitions.subscribe()),
+                _ => events,
+            })
             .flat_map(move |events| until_error(events, needs_list))
             .boxed()
     }
+}
+
+/// Ends the events of a watcher whose kind is unknown, as soon as the `definitions` change. During
+/// the rest of its backoff, the gateway would relay callers that the first policies reject.
+fn until_defined<T: Send + 'static>(
+    events: BoxStream<'static, watcher::Result<T>>,
+    definitions: watch::Receiver<()>,
+) -> BoxStream<'static, watcher::Result<T>> {
+    let start = (events, definitions, false);
+    stream::unfold(
+        start,
+        |(mut events, mut definitions, is_unknown)| async move {
+            let event = tokio::select! {
+                biased; // the end of the pause is as good as a new watcher
+                event = events.next() => event?,
+                Ok(()) = definitions.changed(), if is_unknown => return None,
+            };
+            let is_unknown = event.as_ref().is_err_and(is_unknown_kind);
+            Some((event, (events, definitions, is_unknown)))
+        },
+    )
+    .boxed()
 }
 
 /// Ends the events of a watcher [`RELIST_DELAY`] after an error that `needs_list`.
@@ -448,11 +481,25 @@ fn follow_namespaces(client: &Client, selection: &NamespaceSelection) -> ChangeS
 }
 
 /// Follows the extensions of the API server, which no tenant can write either.
-fn follow_extensions(client: &Client, kind: ExtensionKind) -> ChangeStream {
+fn follow_extensions(kube: &KubeOrchestrator, kind: ExtensionKind) -> ChangeStream {
+    let client = &kube.clients.background;
     let api = dynamic_api(client, &WatchScope::Cluster, &kind.api_resource());
-    let read = move |object| Some(Change::Extension(ExtensionFacts::of(kind, object)?.into()));
+    let policy_kinds = kube.options.policy_kinds;
+    let policy_definitions = kube.policy_definitions.clone();
+
+    let read = move |object: DynamicObject| {
+        if policy_kinds.iter().any(|policy| defines(&object, policy)) {
+            policy_definitions.send_replace(());
+        }
+        Some(Change::Extension(ExtensionFacts::of(kind, object)?.into()))
+    };
     let notify = move |notice| Change::Notice(WatchedKind::Extensions(kind), notice);
     without_tenant(follow(api, config(), read, notify))
+}
+
+/// Returns whether an object has the name of a kind's CustomResourceDefinition.
+fn defines(object: &DynamicObject, kind: &PluginPolicyKind) -> bool {
+    object.name_any().split_once('.') == Some((&kind.plural, &kind.group))
 }
 
 fn without_tenant(changes: BoxStream<'static, Change>) -> ChangeStream {
@@ -545,10 +592,16 @@ pub(crate) fn start_events(kube: &KubeOrchestrator) -> BoxStream<'static, StartE
 
 #[cfg(test)]
 mod tests {
+    use kube::client::Body;
     use serde_json::json;
+    use slimfaas_config::policy_kinds;
+    use slimfaas_config::url_template::UrlTemplates;
+    use slimfaas_kube_objects::client::ApiClients;
     use slimfaas_kube_objects::fixtures::decoded;
+    use slimfaas_registry::Registry;
 
     use super::*;
+    use crate::state::KubeOptions;
 
     #[test]
     fn twenty_thousand_pods_with_their_workloads_fit_the_share_of_one_namespace() {
@@ -600,5 +653,77 @@ mod tests {
 
             assert_eq!(until_error(events, is_denied_watch).count().await, expected);
         }
+    }
+
+    /// Returns an API server without objects, which knows the kind of policies if `is_installed`.
+    fn api_server(is_installed: watch::Receiver<bool>) -> Client {
+        let server = tower::service_fn(move |request: http::Request<Body>| {
+            let mut is_installed = is_installed.clone();
+            async move {
+                let uri = request.uri().to_string();
+                if uri.contains("watch=true") {
+                    std::future::pending::<()>().await;
+                }
+
+                let (code, body) = if uri.contains("customresourcedefinitions") {
+                    is_installed.wait_for(|is_set| *is_set).await.unwrap();
+                    let definition = json!({"metadata": {"name": "rules.plugin.io", "uid": "u"}});
+                    let metadata = json!({"resourceVersion": "1"});
+                    (200, json!({"metadata": metadata, "items": [definition]}))
+                } else if *is_installed.borrow() {
+                    (
+                        200,
+                        json!({"metadata": {"resourceVersion": "1"}, "items": []}),
+                    )
+                } else {
+                    (
+                        404,
+                        json!({"status": "Failure", "code": 404, "reason": "NotFound"}),
+                    )
+                };
+                let body = Body::from(body.to_string().into_bytes());
+                http::Response::builder().status(code).body(body)
+            }
+        });
+        Client::new(server, "shop")
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_policies_of_a_plugin_are_listed_as_soon_as_their_kind_is_installed() {
+        let kinds = policy_kinds::parse("plugin.io/v1/Rule/rules/Namespaced").unwrap();
+        let kinds = &*kinds.leak();
+        let options = KubeOptions {
+            namespace: "shop".to_owned(),
+            namespace_label: None,
+            namespace_policy: None,
+            workload_kinds: Vec::new(),
+            policy_kinds: kinds,
+            connect: crate::connect_by_tcp,
+            templates: UrlTemplates::parse("http://{pod_ip}:{pod_port}", None).unwrap(),
+            pod_name: "slimfaas-0".to_owned(),
+            peer_port: 1,
+            service_ports: None,
+            release_percent: 0,
+            configured_jobs: Vec::new(),
+            memory_limit: None,
+        };
+        let is_installed = watch::Sender::new(false);
+        let clients = ApiClients::of_client(&api_server(is_installed.subscribe()));
+        let kube = KubeOrchestrator::new(clients, options, Registry::new("shop"));
+
+        // The backoff grows to its maximum.
+        let mut policies = WatchedKind::PluginPolicies(&kinds[0]).watch(&kube);
+        for _ in 0..10 {
+            let change = policies.next().await.unwrap().change;
+            assert!(matches!(change, Change::Notice(_, WatchNotice::Failed(_))));
+        }
+
+        is_installed.send_replace(true);
+        let mut definitions = WatchedKind::Extensions(ExtensionKind::CustomResource).watch(&kube);
+        definitions.next().await.unwrap();
+
+        let next = tokio::time::timeout(Duration::from_secs(1), policies.next()).await;
+        let change = next.unwrap().unwrap().change;
+        assert!(matches!(change, Change::Notice(_, WatchNotice::Listed)));
     }
 }

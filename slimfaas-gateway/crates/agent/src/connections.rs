@@ -27,6 +27,8 @@ const CALLERS_MAX: usize = 4;
 /// Maximum number of further callers in a report. Reports follow each other within seconds, and name
 /// the latest callers first.
 const OTHER_CALLERS_MAX: usize = 8;
+/// Maximum number of unidentified callers whose addresses a report has for one pod.
+const ADDRESSES_MAX: usize = 4;
 /// Maximum number of callers whose use of one pod a dry run tells apart.
 const ACTIVITIES_MAX: usize = 8;
 /// Maximum number of members that a report names for one pod.
@@ -210,6 +212,13 @@ impl CountedCaller {
         }
     }
 
+    fn unidentified_address(&self) -> Option<IpAddr> {
+        match (&self.workload, self.key) {
+            (None, CallerKey::Address(address)) => Some(address),
+            _ => None,
+        }
+    }
+
     fn name(&self) -> String {
         match (&self.workload, self.key) {
             (Some(workload), _) => workload.owner.printable_name(),
@@ -354,6 +363,11 @@ impl PodCallers {
         }
 
         let recent = users.iter().filter(|user| user.is_recent(now));
+        let addresses = recent
+            .clone()
+            .filter_map(|user| user.unidentified_address())
+            .take(ADDRESSES_MAX)
+            .collect();
         let mut other_callers: Vec<_> = distinct(recent.map(|user| user.name()))
             .take(CALLERS_MAX + OTHER_CALLERS_MAX)
             .collect();
@@ -386,6 +400,7 @@ impl PodCallers {
             idle_ms: millis(now.saturating_sub(used_at)),
             callers,
             other_callers,
+            addresses,
             example: None,
             members: distinct(member_names).collect(),
             by_caller,
@@ -549,6 +564,19 @@ mod tests {
         assert_eq!((report.open, report.passive), (1, 7));
         assert_eq!(report.members, ["web"]);
         assert_eq!(report.callers, ["bank/thief"]);
+    }
+
+    #[test]
+    fn reports_the_latest_addresses_of_users_that_are_no_pods() {
+        let client = |number: u8| CallerKey::Address([192, 0, 2, number].into());
+        let mut all = vec![(ADDRESS, counts(1, 300)), (OTHER, counts(1, 300))];
+        all.extend((1..=20).map(|number| (client(number), counts(0, number.into()))));
+        let pods = [(client(20), outsider("bank", "client"))];
+
+        let report = observe(&mut PodCallers::default(), &all, &pods);
+
+        let expected = [19, 18, 17, 16].map(|number| IpAddr::from([192, 0, 2, number]));
+        assert_eq!(report.addresses, expected);
     }
 
     #[test]

@@ -89,7 +89,7 @@ use slimfaas_model::net::peer::DesiredNodes;
 use slimfaas_model::plan::FunctionPlan;
 use slimfaas_model::problem::Problem;
 use slimfaas_model::scaling::group::GroupId;
-use slimfaas_model::spec::Dependency;
+use slimfaas_model::spec::{Dependency, FunctionSpec};
 use slimfaas_platform::clock::{Instant, Tick};
 use slimfaas_registry::listing::{Excess, ListState, Listing};
 use slimfaas_registry::pod::ThawStatus;
@@ -714,6 +714,18 @@ impl Index {
             }
         }
         by_group
+    }
+
+    /// Returns whether `SlimFaas/RelayedCallers` rejects an address that no pod has.
+    pub(crate) fn is_unlisted_outsider(&self, spec: &FunctionSpec, address: IpAddr) -> bool {
+        let Some(list) = spec.relayed_callers.limit() else {
+            return false;
+        };
+        let is_listed = list
+            .networks
+            .iter()
+            .any(|network| network.contains(address));
+        !is_listed && self.pods.all_at(address).next().is_none()
     }
 
     /// Returns why a workload lacks ready replicas at `now`, in Unix seconds.

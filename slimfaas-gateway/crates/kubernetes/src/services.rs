@@ -491,6 +491,11 @@ impl SwitchWorker {
         let index = self.kube.index();
 
         let mut reported = function.live.direct.reported_callers(&function.pods);
+        let is_unlisted = |address| index.is_unlisted_outsider(&function.spec, address);
+        state
+            .callers
+            .update_addresses(&reported.addresses, is_unlisted, now);
+
         let recorded = state.slices.values().flat_map(|slice| &slice.callers);
         reported.workloads.extend(recorded.cloned());
         state

@@ -3,6 +3,7 @@
 //! Agents and gateways may run different versions, so both messages are JSON and unknown fields are
 //! ignored.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -71,6 +72,9 @@ pub struct PodConnections {
     /// Further callers of the last minute, which [`Self::callers`] leaves out.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub other_callers: Vec<String>,
+    /// The latest addresses behind an [`UNIDENTIFIED_CALLER`] of the last minute.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub addresses: Vec<IpAddr>,
     /// The oldest use that is open, or else the latest one.
     pub example: Option<UseExample>,
     /// Names of the other members of the pod's group that are connected, or were in the last

@@ -5,6 +5,7 @@
 pub mod switch;
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use schemars::JsonSchema;
@@ -106,6 +107,8 @@ pub struct ReportedCallers {
     pub workloads: BTreeSet<FunctionId>,
     /// One of the callers is no pod.
     pub has_outsider: bool,
+    /// The addresses of those callers, as far as they are known.
+    pub addresses: BTreeSet<IpAddr>,
 }
 
 /// The Services of a function that has asked for them to wake it.

@@ -5,6 +5,7 @@
 //! works. The caller's own cannot be tried, so its policies are evaluated.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use slimfaas_kube_objects::object::Uid;
@@ -32,6 +33,8 @@ const CALLER_LIFETIME: Duration = Duration::from_hours(25);
 /// Maximum number of callers that are remembered for one function, and of those of one namespace.
 const CALLERS_MAX: usize = 64;
 const CALLERS_OF_NAMESPACE_MAX: usize = 16;
+/// Maximum number of unlisted addresses that are remembered for one function.
+const ADDRESSES_MAX: usize = 16;
 
 /// Everything for which the outcome of a trial holds.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -218,6 +221,8 @@ pub(super) struct KnownCallers {
     workloads: BTreeMap<FunctionId, KnownCaller>,
     /// The last time at which a client that is no pod was reported.
     outsider_seen_at: Option<Instant>,
+    /// That time for each address outside of the networks in `SlimFaas/RelayedCallers`.
+    unlisted_addresses: BTreeMap<IpAddr, Instant>,
 }
 
 struct KnownCaller {
@@ -261,7 +266,10 @@ impl KnownCallers {
             None if admits_only_pods && self.has_outsider(now) => {
                 Some(PolicyConflict::OutsiderUnlisted)
             }
-            None => None,
+            None => {
+                let address = self.unlisted_addresses.keys().next().copied();
+                address.map(PolicyConflict::AddressUnlisted)
+            }
         };
         ExaminedCallers {
             conflict,
@@ -303,6 +311,24 @@ impl KnownCallers {
     fn has_outsider(&self, now: Instant) -> bool {
         self.outsider_seen_at
             .is_some_and(|seen_at| now < seen_at + CALLER_LIFETIME)
+    }
+
+    /// Adds the `reported` addresses that the gateways would not relay, and forgets all others.
+    pub(super) fn update_addresses(
+        &mut self,
+        reported: &BTreeSet<IpAddr>,
+        is_unlisted: impl Fn(IpAddr) -> bool,
+        now: Instant,
+    ) {
+        let known = &mut self.unlisted_addresses;
+        known.retain(|address, seen_at| now < *seen_at + CALLER_LIFETIME && is_unlisted(*address));
+
+        for &address in reported {
+            let has_room = known.len() < ADDRESSES_MAX || known.contains_key(&address);
+            if has_room && is_unlisted(address) {
+                known.insert(address, now);
+            }
+        }
     }
 
     /// Adds the `reported` callers, and updates all by their present pods, which `find` looks up.
@@ -352,11 +378,24 @@ impl KnownCallers {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
+    use serde_json::json;
+    use slimfaas_config::annotations::{NamespaceAnnotations, RELAYED_CALLERS};
+    use slimfaas_config::url_template::UrlTemplates;
+    use slimfaas_kube_objects::fixtures::decoded;
+    use slimfaas_kube_objects::namespaces::WatchScope;
     use slimfaas_kube_objects::network_policy::CompactLabels;
+    use slimfaas_kube_objects::pod::PodFacts;
+    use slimfaas_kube_objects::services::ServiceFacts;
+    use slimfaas_kube_objects::workload::Workload;
     use slimfaas_platform::clock;
+    use slimfaas_registry::Registry;
 
     use super::TrialDemand::{Deferred, Once, UntilConnected};
     use super::*;
+    use crate::index::gateways::PlanEnvironment;
+    use crate::index::policies::PolicyGateway;
     use crate::index::policies::TrialOutcome::{Connected, Refused, Unreachable};
     use crate::index::replicas::TrialAddresses;
 
@@ -467,6 +506,7 @@ mod tests {
         let reported = |workloads| ReportedCallers {
             workloads,
             has_outsider: true,
+            ..ReportedCallers::default()
         };
         let mut callers = KnownCallers::default();
         let now = clock::now();
@@ -498,6 +538,77 @@ mod tests {
         callers.update(ReportedCallers::default(), |_| None, now + CALLER_LIFETIME);
         assert_eq!(callers.iter().count(), 0);
         assert!(callers.has_outsider(now) && !callers.has_outsider(now + CALLER_LIFETIME));
+    }
+
+    /// Returns an index with the member `shop/db`, and that member with its plan.
+    fn member(relayed_callers: &str) -> (Index, Arc<Function>) {
+        let templates = UrlTemplates::parse("http://{pod_ip}:{pod_port}", None).unwrap();
+        let mut index = Index::new(templates, PlanEnvironment::default());
+        index.policies.set_gateway(PolicyGateway {
+            namespace: "gateway".to_owned(),
+            labels: CompactLabels::default(),
+            ports: 7000..=7999,
+            scope: WatchScope::Cluster,
+        });
+        let annotations = [
+            ("SlimFaas/Group", "shop"),
+            (RELAYED_CALLERS, relayed_callers),
+        ]
+        .map(|(key, value)| (key.to_owned(), value.to_owned()));
+        index.set_namespace("shop", NamespaceAnnotations::of(&annotations.into()));
+
+        let labels = json!({"app": "db"});
+        let metadata = json!({"namespace": "shop", "name": "db", "uid": "db", "labels": labels});
+        let pod = json!({
+            "metadata": metadata,
+            "spec": {"nodeName": "node", "containers": [{"name": "main"}]},
+            "status": {"podIP": "10.0.0.1"},
+        });
+        let object = |spec| json!({"metadata": metadata, "spec": spec});
+        let deployment = object(json!({"selector": {}, "template": pod}));
+        let service = object(json!({"selector": labels, "ports": [{"port": 5432}]}));
+        index.put_workload(Workload::of_deployment(decoded(&deployment)).unwrap());
+        index.set_service(&"db".into(), ServiceFacts::of(decoded(&service)));
+        index.put_pod(PodFacts::of(&decoded(&pod)).unwrap());
+
+        let id = FunctionId::new("shop", "db");
+        let registry = Registry::new("shop");
+        registry.put(index.report(&id).unwrap());
+        registry.set_plan(&id, index.plan(&id).unwrap());
+        let function = Arc::clone(registry.view().function(&id).unwrap());
+        (index, function)
+    }
+
+    #[test]
+    fn a_client_outside_of_the_listed_networks_is_an_obstacle_for_a_day() {
+        let office = "192.0.2.0/24";
+        let client = IpAddr::from([198, 51, 100, 7]);
+        let pod = IpAddr::from([10, 0, 0, 1]);
+        let mut callers = KnownCallers::default();
+        let start = clock::now();
+
+        for (hours, list, reported, expected) in [
+            (0, office, vec![[192, 0, 2, 1].into(), pod], None),
+            (0, "*", vec![client], None),
+            (0, office, vec![client], Some(client)),
+            (0, "192.0.2.0/24, 198.51.100.0/24", vec![], None),
+            (0, office, vec![client], Some(client)),
+            (24, office, vec![], Some(client)),
+            (25, office, vec![], None),
+        ] {
+            let (index, function) = member(list);
+            let now = start + Duration::from_hours(hours);
+            let is_unlisted = |address| index.is_unlisted_outsider(&function.spec, address);
+            callers.update_addresses(&reported.into_iter().collect(), is_unlisted, now);
+
+            let conflict = callers.examine(&index, &function, now).conflict;
+            let expected = expected.map(PolicyConflict::AddressUnlisted);
+            assert_eq!(conflict, expected, "{list} after {hours} h");
+        }
+
+        let flood = (0..=255).map(|number| IpAddr::from([203, 0, 113, number]));
+        callers.update_addresses(&flood.collect(), |_| true, start);
+        assert_eq!(callers.unlisted_addresses.len(), ADDRESSES_MAX);
     }
 
     #[test]

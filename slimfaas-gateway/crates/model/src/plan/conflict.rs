@@ -1,5 +1,7 @@
 //! The reasons why a feature does not work as configured. Each message names its remedy.
 
+use std::net::IpAddr;
+
 use crate::function::FunctionId;
 use crate::problem::Problem;
 use crate::spec::FunctionSpec;
@@ -663,6 +665,12 @@ pub enum PolicyConflict {
          SlimFaas/RelayedCallers of the Namespace"
     )]
     OutsiderUnlisted,
+    /// A client has connected from outside of the networks that the gateways would relay.
+    #[error(
+        "its client at {0} could not wake it; add its network to SlimFaas/RelayedCallers of the \
+         Namespace"
+    )]
+    AddressUnlisted(IpAddr),
 }
 
 /// The reason why a pod is never frozen.

@@ -165,6 +165,7 @@ impl DirectTraffic {
                 }
                 callers.has_outsider |= caller == NODE_CALLER || caller == UNIDENTIFIED_CALLER;
             }
+            callers.addresses.extend(&report.addresses);
 
             for member in &report.members {
                 let id = FunctionId::new(&report.namespace, member);

@@ -501,8 +501,11 @@ impl SwitchWorker {
         state
             .callers
             .update(reported, |caller| index.policy_caller(caller), now);
+        state.callers.follow_slices(&state.slices);
 
-        let examined = state.callers.examine(&index, function, now);
+        let unix_now = clock::utc().timestamp();
+        let examined = state.callers.examine(&index, function, now, unix_now);
+        state.cut_off_caller = examined.cut_off;
         state.recorded_callers = examined.to_record;
         examined.conflict
     }

@@ -35,6 +35,7 @@ const CLOSING: &str = "slimfaas.io/closing";
 const READY_PODS: &str = "slimfaas.io/ready-pods";
 const HOLDS_OUTSIDERS: &str = "slimfaas.io/holds-outsiders";
 const CALLERS: &str = "slimfaas.io/callers";
+const CUT_OFF_CALLER: &str = "slimfaas.io/cut-off-caller";
 
 /// Maximum number of endpoints, and of ready pods, in a slice. A tenant may have written it.
 pub const ENDPOINTS_MAX: usize = 16;
@@ -78,6 +79,17 @@ pub struct ServiceSlice {
     /// The function's known callers that a policy restricts. A new gateway could not learn them
     /// during a sleep. None has a comma in its name.
     pub callers: Vec<FunctionId>,
+    /// The caller that keeps the function up, because it could not wake it.
+    pub cut_off_caller: Option<CutOffCaller>,
+}
+
+/// A caller that counts even without a pod, as between the runs of a daily Job.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CutOffCaller {
+    /// Its namespace, and the name under which it calls.
+    pub id: FunctionId,
+    /// The time at which it is forgotten unless it has a pod again, in Unix seconds.
+    pub until: i64,
 }
 
 /// One port of a slice.
@@ -140,6 +152,7 @@ impl ServiceSlice {
             ready_pods: Vec::new(),
             holds_outsiders: false,
             callers: Vec::new(),
+            cut_off_caller: None,
         }
     }
 
@@ -172,6 +185,7 @@ impl ServiceSlice {
             ready_pods: read_list(object, READY_PODS, ENDPOINTS_MAX),
             holds_outsiders: annotation(object, HOLDS_OUTSIDERS).is_some(),
             callers: read_callers(object),
+            cut_off_caller: read_cut_off_caller(object),
         })
     }
 
@@ -257,6 +271,9 @@ impl ServiceSlice {
         if let SliceMode::Closing(id) = self.mode {
             annotations.insert(CLOSING, id.to_string());
         }
+        if let Some(CutOffCaller { id, until }) = &self.cut_off_caller {
+            annotations.insert(CUT_OFF_CALLER, format!("{id} until {until}"));
+        }
         annotations
     }
 
@@ -314,15 +331,28 @@ fn read_list<T: FromStr>(object: &EndpointSlice, key: &str, limit: usize) -> Vec
 }
 
 fn read_callers(object: &EndpointSlice) -> Vec<FunctionId> {
-    let mut callers = Vec::new();
-    for caller in read_list::<String>(object, CALLERS, RECORDED_CALLERS_MAX) {
-        if let Some((namespace, name)) = caller.split_once('/')
-            && namespace.len().max(name.len()) <= NAME_MAX
-        {
-            callers.push(FunctionId::new(namespace, name));
-        }
+    let entries = read_list::<String>(object, CALLERS, RECORDED_CALLERS_MAX);
+    entries
+        .iter()
+        .filter_map(|entry| parse_caller(entry))
+        .collect()
+}
+
+fn read_cut_off_caller(object: &EndpointSlice) -> Option<CutOffCaller> {
+    let text = object.annotations().get(CUT_OFF_CALLER)?;
+    let (caller, until) = text.rsplit_once(" until ")?;
+    Some(CutOffCaller {
+        id: parse_caller(caller)?,
+        until: until.parse().ok()?,
+    })
+}
+
+fn parse_caller(text: &str) -> Option<FunctionId> {
+    let (namespace, name) = text.split_once('/')?;
+    if namespace.len().max(name.len()) > NAME_MAX {
+        return None;
     }
-    callers
+    Some(FunctionId::new(namespace, name))
 }
 
 fn read_ports(object: &EndpointSlice) -> Option<Vec<SlicePort>> {
@@ -458,6 +488,10 @@ mod tests {
                 FunctionId::new("tools", "report"),
                 FunctionId::new("a", "b/c"),
             ],
+            cut_off_caller: Some(CutOffCaller {
+                id: FunctionId::new("tools", "report"),
+                until: 3600,
+            }),
             ..ServiceSlice::new(&function, "orders-http", RoutePath::Switched, false)
         }
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use slimfaas_kube_objects::object::Uid;
 use slimfaas_kube_objects::services::slice::{
-    ENDPOINTS_MAX, ServiceSlice, SliceEndpoint, SlicePort,
+    CutOffCaller, ENDPOINTS_MAX, ServiceSlice, SliceEndpoint, SlicePort,
 };
 use slimfaas_kube_objects::services::wake_service::WakeService;
 use slimfaas_model::function::FunctionId;
@@ -50,6 +50,8 @@ pub(super) struct SwitchedFunction {
     pub(super) callers: KnownCallers,
     /// Those of the callers that the slices should record.
     pub(super) recorded_callers: Vec<FunctionId>,
+    /// The caller that the slices should name as cut off.
+    pub(super) cut_off_caller: Option<CutOffCaller>,
 
     // Only the leader has the following.
     pub(super) switch: Option<Switch>,
@@ -374,6 +376,7 @@ impl SwitchedFunction {
         slice.operator_ports = frontend.operator_ports.to_vec();
         slice.includes_unready_pods = frontend.includes_unready_pods;
         slice.callers.clone_from(&self.recorded_callers);
+        slice.cut_off_caller.clone_from(&self.cut_off_caller);
 
         for port in &frontend.ports {
             if let Some(&number) = self.ports.get(&frontend.target(&facts.id, port)) {

@@ -8,8 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
+use slimfaas_kube_objects::network_policy::CompactLabels;
 use slimfaas_kube_objects::object::Uid;
-use slimfaas_kube_objects::services::slice::RECORDED_CALLERS_MAX;
+use slimfaas_kube_objects::services::slice::{CutOffCaller, RECORDED_CALLERS_MAX, ServiceSlice};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::plan::PolicyConflict;
 use slimfaas_model::service::ReportedCallers;
@@ -30,6 +31,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 const OVERDUE_AFTER: Duration = Duration::from_secs(30);
 /// Time for which a caller without pods is remembered, so that a daily job counts.
 const CALLER_LIFETIME: Duration = Duration::from_hours(25);
+/// Step to which the end of that time is rounded up in the slices, in seconds. Each costs a write.
+const RECORDED_STEP_SECONDS: i64 = 3600;
 /// Maximum number of callers that are remembered for one function, and of those of one namespace.
 const CALLERS_MAX: usize = 64;
 const CALLERS_OF_NAMESPACE_MAX: usize = 16;
@@ -223,6 +226,8 @@ pub(super) struct KnownCallers {
     outsider_seen_at: Option<Instant>,
     /// That time for each address outside of the networks in `SlimFaas/RelayedCallers`.
     unlisted_addresses: BTreeMap<IpAddr, Instant>,
+    /// The caller that the slices name as cut off, which this gateway may never have seen.
+    recorded_cut_off: Option<CutOffCaller>,
 }
 
 struct KnownCaller {
@@ -237,25 +242,31 @@ pub(super) struct ExaminedCallers {
     pub(super) conflict: Option<PolicyConflict>,
     /// The callers that must outlast a restart of the gateways.
     pub(super) to_record: Vec<FunctionId>,
+    /// The workload that the conflict is about, which must outlast it even without a pod.
+    pub(super) cut_off: Option<CutOffCaller>,
 }
 
 impl KnownCallers {
+    /// Evaluates the policies at `now`, which is `unix_now` in Unix seconds.
     pub(super) fn examine(
         &self,
         index: &Index,
         function: &Function,
         now: Instant,
+        unix_now: i64,
     ) -> ExaminedCallers {
         let policies = &index.policies;
         let ports = &function.plan.traffic.relayed_ports;
         let limit = function.spec.relayed_callers.limit();
-        let callers: Vec<_> = self.iter().collect();
+        let unseen = self.unseen_cut_off(unix_now);
+        let callers: Vec<_> = unseen.iter().chain(self.iter()).collect();
         let cut_off = policies.first_cut_off(&index.workloads, &function.id, ports, &callers);
 
         let is_restricted =
             |caller: &FunctionId| limit.is_some() || policies.restricts_egress(&caller.namespace);
         let first = cut_off.as_ref().map(|(caller, _)| &caller.id);
         let to_record = self.to_record(first, is_restricted);
+        let cut_off_record = first.and_then(|id| self.record_of(id, now, unix_now));
 
         let admits_only_pods = limit.is_some_and(|list| list.networks.is_empty());
         let conflict = match cut_off {
@@ -274,7 +285,45 @@ impl KnownCallers {
         ExaminedCallers {
             conflict,
             to_record,
+            cut_off: cut_off_record,
         }
+    }
+
+    /// Takes over the caller that the `slices` name as cut off. A new leader may delete all slices
+    /// until the agents report, which says nothing about that caller.
+    pub(super) fn follow_slices(&mut self, slices: &BTreeMap<Uid, ServiceSlice>) {
+        if !slices.is_empty() {
+            let mut slices = slices.values();
+            self.recorded_cut_off = slices.find_map(|slice| slice.cut_off_caller.clone());
+        }
+    }
+
+    /// Returns the recorded caller, unless it has expired or is known. Only its next pod shows its
+    /// labels.
+    fn unseen_cut_off(&self, unix_now: i64) -> Option<PolicyCaller> {
+        let CutOffCaller { id, until } = self.recorded_cut_off.as_ref()?;
+        if *until <= unix_now || self.workloads.contains_key(id) {
+            return None;
+        }
+        Some(PolicyCaller {
+            id: id.clone(),
+            labels: CompactLabels::default(),
+            address: None,
+        })
+    }
+
+    /// Describes a caller for the slices. Only a pod renews its time, so that restarts do not.
+    fn record_of(&self, id: &FunctionId, now: Instant, unix_now: i64) -> Option<CutOffCaller> {
+        let Some(known) = self.workloads.get(id) else {
+            return self.recorded_cut_off.clone();
+        };
+
+        let remaining = (known.seen_at + CALLER_LIFETIME).saturating_duration_since(now);
+        let end = unix_now + remaining.as_secs().cast_signed();
+        Some(CutOffCaller {
+            id: id.clone(),
+            until: (end / RECORDED_STEP_SECONDS + 1) * RECORDED_STEP_SECONDS,
+        })
     }
 
     fn iter(&self) -> impl Iterator<Item = &PolicyCaller> {
@@ -385,10 +434,11 @@ mod tests {
     use slimfaas_config::url_template::UrlTemplates;
     use slimfaas_kube_objects::fixtures::decoded;
     use slimfaas_kube_objects::namespaces::WatchScope;
-    use slimfaas_kube_objects::network_policy::CompactLabels;
+    use slimfaas_kube_objects::network_policy::PolicyFacts;
     use slimfaas_kube_objects::pod::PodFacts;
     use slimfaas_kube_objects::services::ServiceFacts;
     use slimfaas_kube_objects::workload::Workload;
+    use slimfaas_model::plan::RoutePath;
     use slimfaas_platform::clock;
     use slimfaas_registry::Registry;
 
@@ -601,7 +651,7 @@ mod tests {
             let is_unlisted = |address| index.is_unlisted_outsider(&function.spec, address);
             callers.update_addresses(&reported.into_iter().collect(), is_unlisted, now);
 
-            let conflict = callers.examine(&index, &function, now).conflict;
+            let conflict = callers.examine(&index, &function, now, 0).conflict;
             let expected = expected.map(PolicyConflict::AddressUnlisted);
             assert_eq!(conflict, expected, "{list} after {hours} h");
         }
@@ -609,6 +659,79 @@ mod tests {
         let flood = (0..=255).map(|number| IpAddr::from([203, 0, 113, number]));
         callers.update_addresses(&flood.collect(), |_| true, start);
         assert_eq!(callers.unlisted_addresses.len(), ADDRESSES_MAX);
+    }
+
+    /// Returns the member, whose gateways the pods `app: report` in `tools` may not reach.
+    fn member_with_egress_policy() -> (Index, Arc<Function>) {
+        let (mut index, function) = member("*");
+        let shop = json!({"matchLabels": {"kubernetes.io/metadata.name": "shop"}});
+        let policy = json!({
+            "metadata": {"namespace": "tools", "name": "egress", "uid": "egress"},
+            "spec": {
+                "podSelector": {"matchLabels": {"app": "report"}},
+                "egress": [{"to": [{"namespaceSelector": shop}]}],
+            },
+        });
+        index
+            .policies
+            .put(PolicyFacts::of(decoded(&policy)).unwrap());
+        (index, function)
+    }
+
+    fn slices_with(cut_off_caller: Option<CutOffCaller>) -> BTreeMap<Uid, ServiceSlice> {
+        let id = FunctionId::new("shop", "db");
+        let slice = ServiceSlice {
+            cut_off_caller,
+            ..ServiceSlice::new(&id, "db", RoutePath::Switched, false)
+        };
+        [("slice".into(), slice)].into()
+    }
+
+    #[test]
+    fn a_cut_off_caller_without_pods_outlasts_restarts_for_a_day() {
+        let (index, function) = member_with_egress_policy();
+        let now = clock::now();
+        let report = PolicyCaller {
+            id: FunctionId::new("tools", "report"),
+            labels: CompactLabels::of(&[("app".to_owned(), "report".to_owned())].into()),
+            address: None,
+        };
+        let reported = ReportedCallers {
+            workloads: [report.id.clone()].into(),
+            ..ReportedCallers::default()
+        };
+        let mut first = KnownCallers::default();
+        first.update(reported, |_| Some(report.clone()), now);
+        let mut recorded = first.examine(&index, &function, now, 0).cut_off;
+
+        for (hours, is_obstacle) in [(1, true), (24, true), (25, true), (26, false)] {
+            let mut restarted = KnownCallers::default();
+            restarted.follow_slices(&slices_with(recorded));
+
+            let examined = restarted.examine(&index, &function, now, hours * 3600);
+            assert_eq!(examined.conflict.is_some(), is_obstacle, "after {hours} h");
+            recorded = examined.cut_off;
+        }
+    }
+
+    #[test]
+    fn a_recorded_caller_ends_with_its_mark_but_not_with_the_slices() {
+        let (index, function) = member_with_egress_policy();
+        let report = CutOffCaller {
+            id: FunctionId::new("tools", "report"),
+            until: 3600,
+        };
+        let mut callers = KnownCallers::default();
+
+        for (slices, is_obstacle) in [
+            (slices_with(Some(report)), true),
+            (BTreeMap::new(), true),
+            (slices_with(None), false),
+        ] {
+            callers.follow_slices(&slices);
+            let examined = callers.examine(&index, &function, clock::now(), 0);
+            assert_eq!(examined.conflict.is_some(), is_obstacle);
+        }
     }
 
     #[test]

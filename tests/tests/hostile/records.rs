@@ -4,11 +4,14 @@ use std::process::Command;
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
+use slimfaas_platform::clock;
 use slimfaas_tests::control_plane::{ControlPlane, object_path};
-use slimfaas_tests::tools;
+use slimfaas_tests::{manifests, tools};
 
 use super::failed_install::wait_until_confined;
-use super::wishes::{function, group};
+use super::wishes::{function, group, wait};
+
+const HIBERNATION: &str = "cnpg.io/hibernation";
 
 /// Stores a sleep of `object`, and returns the path of the ConfigMap.
 fn record(plane: &ControlPlane, object: &Value, key: &str, sleep: &Value) -> Result<String> {
@@ -80,6 +83,10 @@ fn block_start(plane: &ControlPlane, path: &str) -> Result<Value> {
 
 /// Runs the uninstall hook, which must succeed, and returns its log.
 fn run_hook(plane: &ControlPlane) -> Result<String> {
+    run_hook_with(plane, &json!([]))
+}
+
+fn run_hook_with(plane: &ControlPlane, workload_kinds: &Value) -> Result<String> {
     let token = plane.token("slimfaas", "slimfaas")?;
     let hook = Command::new(tools::gateway_binary()?)
         .arg("restore-workloads")
@@ -87,6 +94,7 @@ fn run_hook(plane: &ControlPlane) -> Result<String> {
         .env("SlimFaas__Orchestrator", "Kubernetes")
         .env("SlimFaas__Namespace", "slimfaas")
         .env("SlimFaas__NamespaceLabel", "slimfaas.io/served-by=default")
+        .env("SlimFaas__WorkloadKinds", workload_kinds.to_string())
         .output()?;
     let log = String::from_utf8_lossy(&hook.stderr);
     ensure!(hook.status.success(), "{log}");
@@ -168,4 +176,84 @@ fn no_namespace_fails_the_uninstall_of_the_others() -> Result<()> {
         assert_eq!(report.matches("may still be asleep").count(), 1, "{report}");
     }
     Ok(())
+}
+
+/// Creates a Cluster of CloudNativePG that a gateway has hibernated at `since`, in a namespace of
+/// that name. Returns its path.
+fn hibernated_cluster(plane: &ControlPlane, namespace: &str, since: i64) -> Result<String> {
+    let cluster = plane.create(&json!({
+        "apiVersion": "postgresql.cnpg.io/v1", "kind": "Cluster",
+        "metadata": {"namespace": namespace, "name": "pg", "annotations": {HIBERNATION: "on"}},
+    }))?;
+    let path = object_path(&cluster);
+    clear_managers(plane, &path)?;
+
+    let sleep = json!({"from": 1, "to": 0, "since": since, "generation": 1});
+    record(plane, &cluster, "clusters.postgresql.cnpg.io_pg", &sleep)?;
+    Ok(path)
+}
+
+fn is_hibernated(plane: &ControlPlane, path: &str) -> Result<bool> {
+    Ok(plane.get(path)?["metadata"]["annotations"][HIBERNATION] == "on")
+}
+
+fn with_clusters() -> Result<ControlPlane> {
+    let plane = ControlPlane::start()?;
+    let definition = include_str!("../e2e/groups/manifests/cluster-definition.yaml");
+    plane.create(&manifests::objects(definition)?.remove(0))?;
+    wait("the API server knows the kind", || {
+        plane.kubectl(&["get", "clusters"]).map(|_| true)
+    })?;
+    Ok(plane)
+}
+
+#[test]
+fn a_resource_without_a_group_is_restored_after_its_operator_has_stopped_it() -> Result<()> {
+    let plane = with_clusters()?;
+    let release = plane.install(&["operators={cloudnative-pg}"])?;
+    plane.create_namespace("stopping", &json!({}))?;
+    plane.create_namespace("stopped", &json!({}))?;
+
+    let owner = json!({
+        "apiVersion": "postgresql.cnpg.io/v1", "kind": "Cluster", "name": "pg", "uid": "u",
+        "controller": true,
+    });
+    let pod = json!({
+        "apiVersion": "v1", "kind": "Pod",
+        "metadata": {"namespace": "stopping", "name": "pg-1", "ownerReferences": [owner]},
+        "spec": {"containers": [{"name": "postgres", "image": "none"}]},
+    });
+    plane.create_ready_pod(&pod, "10.9.0.1")?;
+    let delete = ["-n", "stopping", "delete", "pod", "pg-1", "--wait=false"];
+    plane.kubectl(&delete)?;
+    let stopping = hibernated_cluster(&plane, "stopping", 0)?;
+    let _gateway = release.start_gateway(&[], None)?;
+
+    // The pass that restores this resource has also seen the older one.
+    let stopped = hibernated_cluster(&plane, "stopped", 0)?;
+    wait("a restore", || Ok(!is_hibernated(&plane, &stopped)?))?;
+    ensure!(is_hibernated(&plane, &stopping)?, "its pod still runs");
+
+    plane.kubectl(&[&delete[..], &["--force"]].concat())?;
+    wait("a restore", || Ok(!is_hibernated(&plane, &stopping)?))
+}
+
+#[test]
+fn an_uninstall_gives_an_operator_a_minute_for_its_stop() -> Result<()> {
+    let plane = with_clusters()?;
+    plane.install(&["operators={cloudnative-pg}"])?;
+    plane.create(&group("shop"))?;
+    let since = clock::utc().timestamp() - 40;
+    let cluster = hibernated_cluster(&plane, "shop", since)?;
+
+    let row = json!([{
+        "group": "postgresql.cnpg.io", "version": "v1", "kind": "Cluster", "resource": "clusters",
+        "stop": {"annotation": HIBERNATION, "value": "on"},
+    }]);
+    std::thread::scope(|scope| {
+        let hook = scope.spawn(|| run_hook_with(&plane, &row));
+        wait("a restore", || Ok(!is_hibernated(&plane, &cluster)?))?;
+        ensure!(clock::utc().timestamp() >= since + 60, "restored too early");
+        hook.join().expect("the hook does not panic").map(drop)
+    })
 }

@@ -253,8 +253,10 @@ impl SleepReconciler {
         self.echoes.begin_pass();
         let mut writes = self.plan_cron_job_writes(&index, now);
         for (workload, spec) in index.workloads.with_specs() {
-            if let Some(write) = self.plan_workload_write(&index, workload, spec, now) {
-                writes.push((Uid::clone(&workload.uid), write));
+            match self.plan_workload_write(&index, workload, spec, now) {
+                Some(SleepWrite::Start(..)) if self.stops.is_stopping(workload, now) => {}
+                Some(write) => writes.push((Uid::clone(&workload.uid), write)),
+                None => {}
             }
         }
         writes.extend(self.plan_pruning(&index, now));

@@ -376,20 +376,23 @@ impl<'a> Restorer<'a> {
         kinds_in: impl Fn(&str) -> &'k [SleepKind],
     ) -> ProblemsByNamespace {
         let own = self.config.namespace.as_str();
-        let mut ranked = Vec::new();
-        for name in namespaces {
-            let rank = if **name == *own {
+        let rank_of = |name: &str| {
+            if name == own {
                 NamespaceRank::Own
             } else if served.contains_key(name) {
                 NamespaceRank::Served
             } else {
                 NamespaceRank::Unserved
-            };
-            ranked.push((Arc::clone(name), rank));
-        }
+            }
+        };
+        let ranked = namespaces
+            .iter()
+            .map(|name| (Arc::clone(name), rank_of(name)))
+            .collect();
 
         schedule::run(ranked, self.deadline, |name| {
-            Box::pin(RestorePass::new(&self.client, own, kinds_in(&name)).run(name, self.report))
+            let pass = RestorePass::new(&self.client, own, kinds_in(&name), rank_of(&name));
+            Box::pin(pass.run(name, self.report))
         })
         .await
     }

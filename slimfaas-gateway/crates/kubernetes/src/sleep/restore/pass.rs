@@ -19,13 +19,14 @@ use slimfaas_kube_objects::workload::record::{NamespaceRecords, ObjectRecord, RE
 use slimfaas_model::function::FunctionId;
 use slimfaas_platform::clock;
 
-use super::schedule::PassOutcome;
+use super::schedule::{NamespaceRank, PassOutcome};
 use crate::index::claims::ClaimIndex;
 use crate::record_rules::{Echo, SleepObject};
 use crate::record_store::RecordStore;
 use crate::sleep::batch::{CronJobFacts, CronJobGroup};
 use crate::sleep::client::{OrphanedRecords, SleepClient};
 use crate::sleep::overlap::Overlap;
+use crate::sleep::reconciler::stop_tracker;
 use crate::sleep::restore_limit;
 use crate::sleep::writes::SleepWrite;
 
@@ -42,6 +43,7 @@ pub(super) struct RestorePass<'a> {
     client: Client,
     gateway: &'a str,
     kinds: &'a [SleepKind],
+    rank: NamespaceRank,
     writes: Vec<SleepWrite>,
     claims: ClaimIndex,
     /// The steps after which another pass is needed.
@@ -51,11 +53,17 @@ pub(super) struct RestorePass<'a> {
 }
 
 impl<'a> RestorePass<'a> {
-    pub(super) fn new(client: &Client, gateway: &'a str, kinds: &'a [SleepKind]) -> Self {
+    pub(super) fn new(
+        client: &Client,
+        gateway: &'a str,
+        kinds: &'a [SleepKind],
+        rank: NamespaceRank,
+    ) -> Self {
         Self {
             client: client.clone(),
             gateway,
             kinds,
+            rank,
             writes: Vec::new(),
             claims: ClaimIndex::default(),
             unfinished: Vec::new(),
@@ -197,7 +205,7 @@ impl<'a> RestorePass<'a> {
             Some(write) => self.writes.push(write),
             None => self
                 .unfinished
-                .push(format!("the stop of {id} may still arrive")),
+                .push(format!("the stop of {id} may not be over")),
         }
         Ok(())
     }
@@ -214,7 +222,15 @@ impl<'a> RestorePass<'a> {
 
         let overlap = Overlap::of(workload, &self.claims);
         let action = object.decide_restore(self.gateway, Echo::RuledOut)?;
-        Some(SleepWrite::of(object, action, overlap))
+        match SleepWrite::of(object, action, overlap) {
+            SleepWrite::Start(..) if self.awaits_operator(workload, now) => None,
+            write => Some(write),
+        }
+    }
+
+    /// An unserved namespace gets only a few passes, so a wait would leave its resource stopped.
+    fn awaits_operator(&self, workload: &Workload, now: i64) -> bool {
+        self.rank != NamespaceRank::Unserved && stop_tracker::is_recent_stop(workload, now)
     }
 
     async fn send_writes(&mut self, report: fn(&str)) {

@@ -16,7 +16,8 @@ use slimfaas_kube_objects::workload::Workload;
 use slimfaas_kubernetes::offline::{OfflineIndex, PlanEnvironment, WakeRemedy, job_problems};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::plan::{
-    AgentSupport, Conflict, DataLoss, PodData, ScaleToZero, ServiceSupport, TargetPort,
+    AgentSupport, Conflict, DataLoss, PodData, PodPorts, ScaleToZero, ServiceSupport,
+    ServiceTraits, TargetPort,
 };
 use slimfaas_model::spec::{Dependency, FunctionSpec};
 use slimfaas_registry::Registry;
@@ -326,7 +327,7 @@ impl<'a> SimulatedGateway<'a> {
         }
     }
 
-    /// Warns of named target ports that the template lacks. An injected sidecar, or another
+    /// Warns of target ports that the template lacks. An injected sidecar, or another
     /// workload of the Service, may still declare them.
     fn examine_target_ports(&self, object: &Value, findings: &mut Vec<Finding>) {
         let Some(function) = Workload::of_manifest(object).and_then(|workload| workload.function)
@@ -341,6 +342,9 @@ impl<'a> SimulatedGateway<'a> {
             .filter_map(ServiceFacts::of);
 
         for ServiceFacts { traits, .. } in services {
+            if let Some(message) = describe_missed_ports(&traits, pod_ports) {
+                findings.push(Finding::warning(object, message));
+            }
             for port in &traits.ports {
                 if let TargetPort::Name(target) = &port.target
                     && pod_ports.named(target).is_none()
@@ -470,6 +474,31 @@ fn examine_eviction(object: &Value, function: &Function, findings: &mut Vec<Find
                        \"true\", or cluster-autoscaler.kubernetes.io/safe-to-evict: \"false\"";
         findings.push(Finding::new(Severity::Note, object, message));
     }
+}
+
+/// Describes a Service that leads to none of the ports that its pods declare or probe. Declaring a
+/// port is optional, so a single miss among several ports says little.
+fn describe_missed_ports(service: &ServiceTraits, pod_ports: &PodPorts) -> Option<String> {
+    let targets: Vec<u16> = service
+        .ports
+        .iter()
+        .filter_map(|port| pod_ports.target_of(port))
+        .collect();
+    let has_match = pod_ports
+        .all
+        .iter()
+        .any(|port| targets.contains(&port.number));
+    if has_match || pod_ports.annotated.is_some() || !pod_ports.is_called_by(service) {
+        return None;
+    }
+
+    Some(format!(
+        "the Service {} has the targetPort {}, but the pods declare port {}; if nothing listens \
+         there, a call that wakes the workload waits until its timeout",
+        service.name,
+        targets.first()?,
+        pod_ports.all.first()?.number,
+    ))
 }
 
 /// Without a gateway's `config`, its options are assumed to suit the functions.

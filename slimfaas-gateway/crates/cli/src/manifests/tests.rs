@@ -604,6 +604,25 @@ fn warns_of_a_service_that_does_not_wake_its_function() {
 }
 
 #[test]
+fn names_a_target_port_that_misses_all_ports_of_the_pods() {
+    let group = annotated(namespace(), "Group", "shop");
+    let warning = "the targetPort 80, but the pods declare port 3000";
+
+    for (declared, expected) in [
+        (json!([{"containerPort": 3000}]), Some(warning)),
+        (
+            json!([{"containerPort": 3000}, {"containerPort": 80}]),
+            None,
+        ),
+        (json!([]), None),
+    ] {
+        let mut web = deployment("web", "serve");
+        web["spec"]["template"]["spec"]["containers"][0]["ports"] = declared;
+        check(&[&group, &web, &service("web", "http")], expected);
+    }
+}
+
+#[test]
 fn advises_only_a_way_of_waking_that_causes_no_conflict() {
     let web = on_pods(function("web"), "NumberParallelRequest", "4");
     let target = json!({"spec": {"ports": [{"name": "http", "port": 80, "targetPort": 8080}]}});

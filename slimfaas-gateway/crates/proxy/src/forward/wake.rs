@@ -170,7 +170,7 @@ async fn until_serving(
 ) -> Result<Arc<Function>, Rejection> {
     let grace_end = clock::now() + DECISION_GRACE;
     let role_service = caller.and_then(role_service_of);
-    let mut role_expected_at = clock::now();
+    let mut role_deadline = None;
     loop {
         // Subscribe before reading the view, so that no change is missed.
         let changed = function.live.changed();
@@ -200,14 +200,14 @@ async fn until_serving(
         }
 
         if !role_service.is_some_and(|service| current.workload.lacks_role(service)) {
-            role_expected_at = clock::now();
-        } else if clock::now() >= role_expected_at + ROLE_GRACE {
+            role_deadline = None;
+        } else if clock::now() >= *role_deadline.get_or_insert(clock::now() + ROLE_GRACE) {
             return Err(Rejection::ConnectFailed);
         }
 
-        // No change ends the grace of a call to a role, or to a function that is still off.
+        // No change ends the grace of a call to a missing role, or to a function that is still off.
         let is_settled = matches!(role, CallerRole::Outsider | CallerRole::Insider)
-            && role_service.is_none()
+            && role_deadline.is_none()
             && !current.live.decision().is_off();
         if is_settled {
             changed.await;

@@ -716,15 +716,14 @@ impl Index {
         by_group
     }
 
-    /// Returns whether `SlimFaas/RelayedCallers` rejects an address that no pod has.
+    /// Returns whether `SlimFaas/RelayedCallers` rejects an address that no pod has, and that
+    /// `SlimFaas/NoWake` does not list either.
     pub(crate) fn is_unlisted_outsider(&self, spec: &FunctionSpec, address: IpAddr) -> bool {
         let Some(list) = spec.relayed_callers.limit() else {
             return false;
         };
-        let is_listed = list
-            .networks
-            .iter()
-            .any(|network| network.contains(address));
+        let mut networks = list.networks.iter().chain(&spec.passive_networks);
+        let is_listed = networks.any(|network| network.contains(address));
         !is_listed && self.pods.all_at(address).next().is_none()
     }
 

@@ -439,6 +439,7 @@ mod tests {
     use slimfaas_kube_objects::services::ServiceFacts;
     use slimfaas_kube_objects::workload::Workload;
     use slimfaas_model::plan::RoutePath;
+    use slimfaas_model::spec::FunctionSpec;
     use slimfaas_platform::clock;
     use slimfaas_registry::Registry;
 
@@ -655,6 +656,13 @@ mod tests {
             let expected = expected.map(PolicyConflict::AddressUnlisted);
             assert_eq!(conflict, expected, "{list} after {hours} h");
         }
+
+        let (index, function) = member(office);
+        let ignoring = FunctionSpec {
+            passive_networks: vec!["198.51.100.0/24".parse().unwrap()],
+            ..FunctionSpec::clone(&function.spec)
+        };
+        assert!(!index.is_unlisted_outsider(&ignoring, client));
 
         let flood = (0..=255).map(|number| IpAddr::from([203, 0, 113, number]));
         callers.update_addresses(&flood.collect(), |_| true, start);

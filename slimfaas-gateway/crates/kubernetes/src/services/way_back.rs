@@ -320,6 +320,14 @@ impl KnownCallers {
 
         let remaining = (known.seen_at + CALLER_LIFETIME).saturating_duration_since(now);
         let end = unix_now + remaining.as_secs().cast_signed();
+
+        // The end varies by a second between passes, and would otherwise flap around a full hour.
+        if let Some(recorded) = &self.recorded_cut_off
+            && recorded.id == *id
+            && recorded.until >= end
+        {
+            return Some(recorded.clone());
+        }
         Some(CutOffCaller {
             id: id.clone(),
             until: (end / RECORDED_STEP_SECONDS + 1) * RECORDED_STEP_SECONDS,
@@ -720,6 +728,27 @@ mod tests {
             assert_eq!(examined.conflict.is_some(), is_obstacle, "after {hours} h");
             recorded = examined.cut_off;
         }
+    }
+
+    #[test]
+    fn the_recorded_time_does_not_flap_at_a_full_hour() {
+        let report = PolicyCaller {
+            id: FunctionId::new("tools", "report"),
+            labels: CompactLabels::default(),
+            address: None,
+        };
+        let reported = ReportedCallers {
+            workloads: [report.id.clone()].into(),
+            ..ReportedCallers::default()
+        };
+        let start = clock::now();
+        let mut callers = KnownCallers::default();
+        callers.update(reported, |_| Some(report.clone()), start);
+        let recorded = callers.record_of(&report.id, start, 0);
+        callers.follow_slices(&slices_with(recorded.clone()));
+
+        let later = start + Duration::from_millis(500);
+        assert_eq!(callers.record_of(&report.id, later, 0), recorded);
     }
 
     #[test]

@@ -202,7 +202,7 @@ impl PodFacts {
             .map(|container| container.restart_count)
             .fold(0, i32::wrapping_add);
         let stage = stage(object, &status, container);
-        let has_running_container = has_running_container(&status, &stage);
+        let has_running_container = has_running_container(&status, &stage, container);
 
         Some(Self {
             // Identity.
@@ -397,10 +397,14 @@ fn has_started(container: &ContainerStatus) -> bool {
     states.any(|state| state.running.is_some() || state.terminated.is_some())
 }
 
-fn has_running_container(status: &PodStatus, stage: &Stage) -> bool {
+fn has_running_container(status: &PodStatus, stage: &Stage, serving: &Container) -> bool {
+    let exit = container_status(status, &serving.name)
+        .and_then(|container| container.state.as_ref()?.terminated.as_ref());
+    let has_succeeded = exit.is_some_and(|exit| exit.exit_code == 0);
+
     // Once the serving container has failed, only native sidecars (KEP-753) are left among the init
     // containers, and they merely support it. After a success, they may still have data to send.
-    if matches!(stage, Stage::Failing(reason) if reason != "Completed") {
+    if matches!(stage, Stage::Failing(_)) && !has_succeeded {
         return status.container_statuses.iter().flatten().any(is_running);
     }
     container_statuses(status).any(is_running)
@@ -545,7 +549,16 @@ mod tests {
             (json!({"waiting": {"reason": "PodInitializing"}}), true),
             (json!({"running": {}}), true),
             (completed, true),
+            (json!({"terminated": {"exitCode": 0}}), true),
+            (
+                json!({"terminated": {"reason": "OOMKilled", "exitCode": 0}}),
+                true,
+            ),
             (failed, false),
+            (
+                json!({"terminated": {"reason": "Completed", "exitCode": 1}}),
+                false,
+            ),
             (json!({"waiting": {"reason": "CrashLoopBackOff"}}), false),
         ] {
             let pod = facts(json!({

@@ -145,53 +145,58 @@ pub struct ExplainInput<'a> {
     pub queue: QueueSummary,
 }
 
-/// The effect of a request on a function or a group that sleeps on demand. A later variant has
-/// precedence.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum NextWake {
-    /// Any request wakes it.
-    #[default]
-    ByAnyRequest,
-    /// The requests of listed monitors do not.
-    UnlessListed,
-    /// Its namespace has NetworkPolicies, and a request that they reject does not wake it.
-    IfAdmitted,
-    /// Both of these limits apply.
-    IfAdmittedUnlessListed,
+/// The effect of a request on a function or a group that sleeps on demand.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct NextWake {
     /// Its last start has failed, so the next one may too.
-    AfterFailure,
+    pub has_failed: bool,
+    /// Its namespace has NetworkPolicies, and a request that they reject does not wake it.
+    has_policies: bool,
+    /// The requests of listed monitors do not wake it.
+    has_monitors: bool,
 }
 
 impl NextWake {
     /// Returns the effect of a request for this function.
     pub fn of(function: &Function) -> Self {
-        if function.live.start.progress().has_failed {
-            return Self::AfterFailure;
+        Self {
+            has_failed: function.live.start.progress().has_failed,
+            has_policies: function.spec.wakes_on_service && function.workload.has_network_policies,
+            has_monitors: function.spec.web.monitors != MonitorRules::default(),
         }
+    }
 
-        let has_policies = function.spec.wakes_on_service && function.workload.has_network_policies;
-        let has_monitors = function.spec.web.monitors != MonitorRules::default();
-        match (has_policies, has_monitors) {
-            (false, false) => Self::ByAnyRequest,
-            (false, true) => Self::UnlessListed,
-            (true, false) => Self::IfAdmitted,
-            (true, true) => Self::IfAdmittedUnlessListed,
+    /// Returns the effect for a group, which has the limits of all its members.
+    #[must_use]
+    pub fn combine(self, other: Self) -> Self {
+        Self {
+            has_failed: self.has_failed || other.has_failed,
+            has_policies: self.has_policies || other.has_policies,
+            has_monitors: self.has_monitors || other.has_monitors,
         }
     }
 }
 
 impl fmt::Display for NextWake {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::ByAnyRequest => "Wakes on the next request.",
-            Self::UnlessListed => "Wakes on the next request that SlimFaas/NoWake does not list.",
-            Self::IfAdmitted => "Wakes on the next request that the NetworkPolicies admit.",
-            Self::IfAdmittedUnlessListed => {
-                "Wakes on the next request that the NetworkPolicies admit and SlimFaas/NoWake does \
-                 not list."
-            }
-            Self::AfterFailure => "Its last start failed, and the next request tries again.",
-        })
+        if self.has_failed {
+            return f.write_str("Its last start failed, and the next request tries again.");
+        }
+
+        let mut conditions = Vec::new();
+        if self.has_policies {
+            conditions.push("the NetworkPolicies admit");
+        }
+        if self.has_monitors {
+            conditions.push("SlimFaas/NoWake does not list");
+        }
+
+        if conditions.is_empty() {
+            f.write_str("Wakes on the next request.")
+        } else {
+            let conditions = conditions.join(" and ");
+            write!(f, "Wakes on the next request that {conditions}.")
+        }
     }
 }
 
@@ -572,7 +577,7 @@ impl ExplainInput<'_> {
         let begin = describe_sleep(self.unchanged_for);
         let is_on_demand = self.ability() == SleepAbility::OnDemand;
         match (&self.spec.group, self.last_failure) {
-            (_, Some(cause)) if is_on_demand && self.wake == NextWake::AfterFailure => {
+            (_, Some(cause)) if is_on_demand && self.wake.has_failed => {
                 format!("{begin} {} The cause was: {cause}", self.wake)
             }
             (Some(group), _) => format!("{begin} Wakes with its group {group}."),

@@ -295,8 +295,7 @@ fn outlook(
         wake: members
             .iter()
             .map(|member| NextWake::of(member))
-            .max()
-            .unwrap_or_default(),
+            .fold(NextWake::default(), NextWake::combine),
         is_sleep_requested: members
             .iter()
             .any(|member| member.live.sleep_requested_at().is_some()),
@@ -478,7 +477,7 @@ fn describe_asleep(outlook: &GroupOutlook) -> String {
     if outlook.calendar.mode.is_off() || outlook.ability == SleepAbility::Scheduled {
         return format!("{begin}{still_up}");
     }
-    if outlook.wake == NextWake::AfterFailure {
+    if outlook.wake.has_failed {
         let command = format!("slimfaas why {} --verbose", outlook.command_name);
         return format!(
             "{begin} {} `{command}` has the cause.{still_up}",
@@ -772,6 +771,24 @@ mod tests {
         assert!(group.members[2].reason.starts_with("Asleep for 2 h."));
         assert_eq!(group.saved_requests.cpu_millis, 300);
         assert_eq!(group.members[0].state, FunctionState::Awake);
+    }
+
+    #[test]
+    fn names_the_limits_of_all_members_on_a_wake() {
+        let annotations = [
+            ("SlimFaas/Group".to_owned(), "shop".to_owned()),
+            ("SlimFaas/NoWake".to_owned(), "Path:/health".to_owned()),
+        ];
+        let mut web = stopped("web");
+        web.spec = Arc::new(slimfaas_config::annotations::parse(&annotations.into()).0);
+        let mut db = stopped("db");
+        Arc::make_mut(&mut db.spec).wakes_on_service = true;
+        db.workload.has_network_policies = true;
+
+        let group = explain(GroupPhase::Asleep, &[], vec![web, db]);
+
+        let limits = "that the NetworkPolicies admit and SlimFaas/NoWake does not list.";
+        assert!(group.reason.contains(limits), "{}", group.reason);
     }
 
     #[test]

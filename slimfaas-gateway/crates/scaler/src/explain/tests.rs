@@ -51,7 +51,7 @@ fn function(requested: u32, ready: u32, decision: &Decision) -> ExplainInput<'_>
         reasons: None,
         has_obstacle: false,
         rollout: Rollout::Complete,
-        wake: NextWake::ByAnyRequest,
+        wake: NextWake::default(),
         last_failure: None,
         frozen: None,
         stop_blocker: None,
@@ -86,7 +86,7 @@ fn says_why_it_sleeps() {
     let text = "Just fell asleep. Wakes on the next request.";
     check(&input, Asleep, text);
 
-    input.wake = NextWake::AfterFailure;
+    input.wake.has_failed = true;
     input.last_failure = Some("OOMKilled.");
     let text = "Just fell asleep. Its last start failed, and the next request tries again. The \
                 cause was: OOMKilled.";

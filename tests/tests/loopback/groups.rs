@@ -275,7 +275,7 @@ fn the_report_knows_of_the_first_call_at_once() -> Result<()> {
 fn why_names_a_wake_by_hand() -> Result<()> {
     let gateway = start(&[member("web", "")])?;
     run(&gateway, "wake shop")?;
-    wait_for(&gateway, "why shop", "a wake-up to web")
+    wait_for(&gateway, "why shop", "web got a wake-up")
 }
 
 #[test]

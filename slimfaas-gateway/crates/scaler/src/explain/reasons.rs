@@ -530,10 +530,15 @@ impl ListedReason<'_> {
     }
 
     fn describe_last_call(&self, detail: ReasonDetail) -> String {
+        let age = span(self.up.age.unwrap_or_default());
+        if self.is_wake_up() {
+            return format!("{} {age} ago.", self.begin(&self.clause()));
+        }
+
         let (request, caller) = present_example(self.function, self.now)
             .map(|example| (example.request, example.caller))
             .unwrap_or_default();
-        let mut text = format!("Last request {} ago", span(self.up.age.unwrap_or_default()));
+        let mut text = format!("Last request {age} ago");
 
         let has_request = detail == ReasonDetail::Requests && !request.is_empty();
         if has_request {

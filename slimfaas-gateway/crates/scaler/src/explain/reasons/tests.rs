@@ -292,6 +292,13 @@ async fn a_wake_by_hand_is_not_described_as_a_call() {
 
     let reasons = ReasonList::of_function(&web, reading_time());
     assert_eq!(reasons.entries()[0].clause(), "it got a wake-up");
+    for detail in [Requests, Callers] {
+        let text = text(&web, detail);
+        assert!(
+            text.starts_with("It got a wake-up a few seconds ago."),
+            "{text}"
+        );
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -32,6 +32,8 @@ enum WakeTimerState {
     Up,
     Stopped {
         since: Instant,
+        /// The stop has ended a wake before its replicas served.
+        has_given_up: bool,
     },
     Waking {
         timing: WakeTiming,
@@ -54,11 +56,24 @@ impl WakeTimer {
         }
     }
 
+    /// Returns whether the latest wake has not ended with replicas that serve: it is in progress, or
+    /// was given up. [`Self::last`] then describes an earlier one.
+    pub fn is_unfinished(&self) -> bool {
+        match *self.state.lock() {
+            WakeTimerState::Up => false,
+            WakeTimerState::Stopped { has_given_up, .. } => has_given_up,
+            WakeTimerState::Waking { .. } => true,
+        }
+    }
+
     /// Records that no replica is requested.
     pub(crate) fn record_stop(&self, now: Instant) {
         let mut state = self.state.lock();
         if !matches!(*state, WakeTimerState::Stopped { .. }) {
-            *state = WakeTimerState::Stopped { since: now };
+            *state = WakeTimerState::Stopped {
+                since: now,
+                has_given_up: matches!(*state, WakeTimerState::Waking { .. }),
+            };
         }
     }
 
@@ -67,7 +82,7 @@ impl WakeTimer {
         let mut state = self.state.lock();
         let timing = match std::mem::take(&mut *state) {
             WakeTimerState::Up => return,
-            WakeTimerState::Stopped { since } => WakeTiming {
+            WakeTimerState::Stopped { since, .. } => WakeTiming {
                 stopped_at: since,
                 requested_at: now,
                 steps: BTreeMap::new(),

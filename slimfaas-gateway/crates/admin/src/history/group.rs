@@ -721,6 +721,30 @@ mod tests {
     }
 
     #[test]
+    fn a_wake_has_a_time_only_once_all_members_serve() {
+        let starting = |name| FunctionReport {
+            replicas_requested: 1,
+            ..stopped(name)
+        };
+        let registry = Registry::new("slimfaas");
+        registry.put(stopped("db"));
+        registry.put(stopped("web"));
+
+        for (reports, timed_members) in [
+            ([member("db"), starting("web")], 0),
+            ([stopped("db"), stopped("web")], 0),
+            ([member("db"), member("web")], 2),
+            ([stopped("db"), stopped("web")], 2),
+        ] {
+            for report in reports {
+                registry.put(report);
+            }
+            let members = registry.view().find_group("shop").unwrap();
+            assert_eq!(last_wake::of_members(&members).len(), timed_members);
+        }
+    }
+
+    #[test]
     fn names_a_running_job_and_paused_members() {
         let mut db = member("db");
         Arc::make_mut(&mut db.spec).pause = Some(Pause::Up);

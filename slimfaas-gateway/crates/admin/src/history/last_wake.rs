@@ -17,8 +17,15 @@ const LONG_WAIT: Duration = Duration::from_secs(2);
 /// Time from which the start of a pod or of its program gets advice.
 const SLOW_START: Duration = Duration::from_secs(10);
 
-/// Describes the members that the last wake has started, the slowest first.
+/// Describes the members that the last wake has started, the slowest first. Returns none
+/// unless all of them came to serve, since the time of the others would pass for that of the wake.
 pub(super) fn of_members(members: &[Arc<Function>]) -> Vec<MemberWake> {
+    // A member that is kept stopped takes no part in later wakes.
+    let mut woken = members.iter().filter(|member| !member.is_kept_stopped());
+    if woken.any(|member| member.live.wake_timer.is_unfinished()) {
+        return Vec::new();
+    }
+
     let timings = members
         .iter()
         .filter_map(|member| Some((&*member.id.name, member.live.wake_timer.last()?)));

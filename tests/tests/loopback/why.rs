@@ -267,3 +267,28 @@ fn why_names_a_missing_dependency_before_any_call() -> Result<()> {
     );
     Ok(())
 }
+
+#[test]
+fn a_function_with_a_missing_dependency_is_promised_no_wake() -> Result<()> {
+    const DEPENDENTS: &str = r#"  lonely:
+    command: ["${SLIMFAAS_EXE}", example-function]
+    annotations: { SlimFaas/Function: "true", SlimFaas/DependsOn: "fun, absent" }
+  sound:
+    command: ["${SLIMFAAS_EXE}", example-function]
+    annotations: { SlimFaas/Function: "true", SlimFaas/DependsOn: fun }
+"#;
+    let dir = Scratch::new("why")?;
+    let gateway = gateway(&dir, &format!("{FUNCTIONS}{DEPENDENTS}"))?;
+
+    let lonely = eventually("the function needs attention", LIMIT, || {
+        let history = history(&gateway, "lonely")?;
+        Ok((history["State"] == "Attention").then_some(history))
+    })?;
+
+    assert_eq!(
+        lonely["Reason"],
+        "Cannot start: it depends on absent, which does not exist. Check SlimFaas/DependsOn."
+    );
+    assert_eq!(history(&gateway, "sound")?["State"], "Asleep");
+    Ok(())
+}

@@ -31,6 +31,7 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_orchestrator::ScaleError;
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_registry::Registry;
+use slimfaas_registry::decision::Blocker;
 use slimfaas_registry::view::Function;
 use slimfaas_scaler::ScaleObserver;
 use slimfaas_scaler::decide::{Decision, Reason};
@@ -73,6 +74,8 @@ struct Records {
     is_leader: bool,
     /// Name of the scaling leader's Lease, while no gateway holds it.
     expired_lease: Option<String>,
+    /// One dependency that does not exist, for each sleeping function that has any.
+    missing_dependencies: BTreeMap<FunctionId, Blocker>,
     /// The namespaces with a new decision, diagnosis or event.
     changed_namespaces: BTreeSet<Arc<str>>,
     /// The use of each function that the status of its namespace shows.

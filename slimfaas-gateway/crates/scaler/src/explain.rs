@@ -33,7 +33,7 @@ pub use self::reasons::{
 pub use self::summary::summarize;
 use crate::decide::{Decision, Reason, ReplicaConflict};
 use crate::demand::{DemandReason, DemandSummary};
-use crate::depends::BlockerKind;
+use crate::depends::{Blocker, BlockerKind};
 
 /// Duration from which a failure needs attention; shorter ones are part of many starts.
 pub const ATTENTION_AFTER: Duration = Duration::from_secs(5);
@@ -125,6 +125,9 @@ pub struct ExplainInput<'a> {
     pub decision: Option<&'a Decision>,
     /// Time since the replicas last changed between none, starting and ready.
     pub unchanged_for: Option<Duration>,
+    /// A dependency that does not exist, if the function sleeps. A decision names one only while a
+    /// start waits for it.
+    pub missing_dependency: Option<&'a Blocker>,
     /// The error with which the orchestrator refuses to scale the function.
     pub refused: Option<&'a str>,
     /// A scale-down waits for calls to end.
@@ -277,7 +280,8 @@ impl ExplainInput<'_> {
 
     /// Explains why the function cannot have the replicas that it needs; `None` if it can.
     fn urgent_alert(&self) -> Option<Alert> {
-        if let Some(blocker) = self.reason().and_then(Reason::blocker)
+        let awaited = self.reason().and_then(Reason::blocker);
+        if let Some(blocker) = awaited.or(self.missing_dependency)
             && blocker.kind == BlockerKind::Unknown
         {
             let text = format!(

@@ -150,6 +150,7 @@ impl History {
             // The record supplies the remaining facts.
             decision: None,
             unchanged_for: None,
+            missing_dependency: None,
             refused: None,
             failure: None,
             last_failure: None,
@@ -158,6 +159,9 @@ impl History {
         let records = self.records.lock();
         if let Some(record) = records.functions.get(&function.id) {
             record.add_facts(&mut input);
+        }
+        if function.replicas_requested == 0 {
+            input.missing_dependency = records.missing_dependencies.get(&function.id);
         }
         // The sleep may have begun before this gateway started.
         input.unchanged_for = input.unchanged_for.or(function.asleep_for(input.now));

@@ -1,5 +1,6 @@
 //! Finds out why a function does not start, and tells the proxy when waiting for it is futile.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use slimfaas_model::failure::{FailureSeverity, StartFailure};
@@ -8,7 +9,7 @@ use slimfaas_model::spec::{Dependency, Pause};
 use slimfaas_orchestrator::Orchestrator;
 use slimfaas_platform::clock;
 use slimfaas_registry::decision::{Blocker, BlockerKind};
-use slimfaas_registry::view::Function;
+use slimfaas_registry::view::{Function, View};
 use slimfaas_scaler::decide::Reason;
 
 use super::History;
@@ -43,6 +44,37 @@ impl History {
             record.observe_failure(cause, now);
             record.publish_failure(function, now);
         });
+    }
+
+    /// Finds the sleeping functions that no call could start, because a dependency does not exist.
+    pub(super) fn find_missing_dependencies(&self, orchestrator: &dyn Orchestrator) {
+        let view = Arc::clone(&self.registry.view());
+
+        let mut missing = BTreeMap::new();
+        for function in view.iter() {
+            if function.replicas_requested > 0 || function.is_kept_stopped() {
+                continue;
+            }
+            let mut dependencies = function.spec.depends_on.iter();
+            if let Some(dependency) = dependencies.find(|dependency| {
+                !dependency_exists(&function.id, dependency, &view, orchestrator)
+            }) {
+                let blocker = Blocker {
+                    dependency: dependency.clone(),
+                    kind: BlockerKind::Unknown,
+                };
+                missing.insert(function.id.clone(), blocker);
+            }
+        }
+
+        let records = &mut *self.records.lock();
+        let former = std::mem::replace(&mut records.missing_dependencies, missing);
+        let present = &records.missing_dependencies;
+        for id in former.keys().chain(present.keys()) {
+            if former.get(id) != present.get(id) {
+                records.changed_namespaces.insert(Arc::clone(&id.namespace));
+            }
+        }
     }
 
     /// Returns why a function is not started or thawed: the scale request is denied, or a
@@ -163,6 +195,24 @@ impl History {
 fn may_need(function: &FunctionId, awaited: &[FunctionId], other: &FunctionId) -> bool {
     let is_neighbour = other.namespace == function.namespace;
     other != function && (is_neighbour || awaited.contains(other))
+}
+
+fn dependency_exists(
+    dependent: &FunctionId,
+    dependency: &Dependency,
+    view: &View,
+    orchestrator: &dyn Orchestrator,
+) -> bool {
+    if let Dependency::Workload(name) = dependency
+        && view
+            .function(&FunctionId::new(&dependent.namespace, name))
+            .is_some()
+    {
+        return true;
+    }
+    orchestrator
+        .dependency_ready(dependent, dependency)
+        .is_some()
 }
 
 fn broken_start(reason: &str, message: &str) -> StartFailure {

@@ -28,6 +28,9 @@ const FILE: &str = "history";
 /// Interval between checks for functions that need attention, and between scans of the queues.
 const TICK: Duration = Duration::from_secs(1);
 
+/// Ticks between searches for dependencies that do not exist.
+const DEPENDENCY_TICKS: u64 = 5;
+
 /// Ticks between updates of the uses that statuses show.
 const PUBLISH_TICKS: u64 = 15;
 
@@ -124,6 +127,9 @@ impl History {
             self.update_protection(orchestrator);
         }
 
+        if tick_count.is_multiple_of(DEPENDENCY_TICKS) {
+            self.find_missing_dependencies(orchestrator);
+        }
         if tick_count.is_multiple_of(PUBLISH_TICKS) {
             self.publish_uses(tick_count.is_multiple_of(SAVE_TICKS));
         }

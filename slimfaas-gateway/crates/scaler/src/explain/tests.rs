@@ -44,6 +44,7 @@ fn function(requested: u32, ready: u32, decision: &Decision) -> ExplainInput<'_>
         replicas_ready: ready,
         decision: Some(decision),
         unchanged_for: Some(secs(14 * 60)),
+        missing_dependency: None,
         refused: None,
         is_draining: false,
         failure: None,

@@ -138,7 +138,7 @@ impl UseSampler {
         self.callers.update(
             reading,
             &pods,
-            |caller| identify(caller, observed, policy),
+            |caller, target| identify(caller, target, observed, policy),
             now,
         );
 
@@ -473,6 +473,7 @@ fn reported_pods(observed: &ObservedState) -> impl Iterator<Item = (&NodePod, &P
 
 fn identify(
     caller: CallerKey,
+    target: Option<&NodePod>,
     observed: &ObservedState,
     policy: &NodePolicy,
 ) -> Option<CallingWorkload> {
@@ -481,8 +482,16 @@ fn identify(
         CallerKey::Address(ip) => &observed.pods.at_address(ip).next()?.owner,
         CallerKey::Command => return None,
     };
+    let is_gateway = match (caller, target) {
+        (CallerKey::Address(ip), Some(target)) => {
+            observed.is_gateway_address(ip, &target.owner.namespace)
+        }
+        _ => false,
+    };
+
     Some(CallingWorkload {
         owner: owner.clone(),
+        is_gateway,
         member: policy.members.get(&caller).cloned(),
     })
 }

@@ -5,6 +5,7 @@
 //! has stopped, and can fail the requests of all other namespaces meanwhile.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 use http::Uri;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind};
@@ -84,27 +85,40 @@ impl ExtensionKind {
     }
 }
 
-/// Returns the Service that a client configuration names, by reference or in its URL.
-fn called_service(config: &Value) -> Option<FunctionId> {
+/// The way in which an extension refers to a Service.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum CalledService {
+    /// By its namespace and name.
+    Named(FunctionId),
+    /// By an address, which may be its cluster IP.
+    At(IpAddr),
+}
+
+/// Returns the Service that a client configuration may mean, by reference or in its URL.
+fn called_service(config: &Value) -> Option<CalledService> {
     if let Some(url) = config["url"].as_str() {
         return service_in_url(url);
     }
 
     let namespace = config["service"]["namespace"].as_str()?;
     let name = config["service"]["name"].as_str()?;
-    Some(FunctionId::new(namespace, name))
+    Some(CalledService::Named(FunctionId::new(namespace, name)))
 }
 
-/// Returns the Service of a URL whose host has the labels `NAME.NAMESPACE.svc`. The name of a pod
-/// may precede them, and any cluster domain may follow.
-fn service_in_url(url: &str) -> Option<FunctionId> {
+/// Returns the Service of a URL whose host is an address, `NAME.NAMESPACE`, or has the labels
+/// `NAME.NAMESPACE.svc`. The name of a pod may precede those, and any cluster domain may follow.
+fn service_in_url(url: &str) -> Option<CalledService> {
     let url: Uri = url.parse().ok()?;
     let host = url.host()?.to_ascii_lowercase();
-    let labels: Vec<&str> = host.split('.').collect();
+    if let Ok(address) = host.trim_matches(['[', ']']).parse() {
+        return Some(CalledService::At(address));
+    }
 
+    let labels: Vec<&str> = host.split('.').collect();
     match labels[..] {
-        [name, namespace, "svc", ..] | [_, name, namespace, "svc", ..] => {
-            Some(FunctionId::new(namespace, name))
+        [_, "svc"] => None,
+        [name, namespace] | [name, namespace, "svc", ..] | [_, name, namespace, "svc", ..] => {
+            Some(CalledService::Named(FunctionId::new(namespace, name)))
         }
         _ => None,
     }
@@ -117,15 +131,15 @@ pub struct ExtensionFacts {
     pub uid: Uid,
     /// Its kind and name, such as `APIService v1beta1.metrics.k8s.io`.
     pub title: String,
-    /// The namespaces and names of the Services.
-    pub services: BTreeSet<FunctionId>,
+    /// The Services, which need not exist.
+    pub services: BTreeSet<CalledService>,
 }
 
 impl ExtensionFacts {
     /// Extracts the facts, or returns `None` if the object refers to no Service.
     pub fn of(kind: ExtensionKind, object: DynamicObject) -> Option<Self> {
         let configs = kind.client_configs(&object.data).into_iter();
-        let services: BTreeSet<FunctionId> = configs.filter_map(called_service).collect();
+        let services: BTreeSet<CalledService> = configs.filter_map(called_service).collect();
         if services.is_empty() {
             return None;
         }
@@ -145,6 +159,10 @@ mod tests {
     use super::*;
     use crate::fixtures::{decoded, outlined};
 
+    fn policy_service() -> CalledService {
+        CalledService::Named(FunctionId::new("shop", "policy"))
+    }
+
     #[test]
     fn finds_the_service_of_each_kind() {
         let service = json!({"namespace": "shop", "name": "policy"});
@@ -159,7 +177,7 @@ mod tests {
 
         for kind in ExtensionKind::ALL {
             let facts = ExtensionFacts::of(kind, decoded(&object)).unwrap();
-            assert_eq!(facts.services, [FunctionId::new("shop", "policy")].into());
+            assert_eq!(facts.services, [policy_service()].into());
             assert_eq!(ExtensionFacts::of(kind, decoded(&unrelated)), None);
         }
 
@@ -170,6 +188,7 @@ mod tests {
     #[test]
     fn finds_the_service_in_the_url_of_a_webhook() {
         for (url, is_found) in [
+            ("https://policy.shop:8443", true),
             ("https://policy.shop.svc", true),
             ("https://policy.shop.svc:8443/validate", true),
             ("https://Policy.shop.svc.cluster.local./", true),
@@ -184,7 +203,7 @@ mod tests {
             });
 
             let facts = ExtensionFacts::of(ExtensionKind::ValidatingWebhooks, decoded(&object));
-            let expected = BTreeSet::from([FunctionId::new("shop", "policy")]);
+            let expected = BTreeSet::from([policy_service()]);
             assert_eq!(
                 facts.map(|facts| facts.services),
                 is_found.then_some(expected),

@@ -418,8 +418,13 @@ impl Index {
         service: Option<ServiceFacts>,
     ) -> Vec<FunctionId> {
         let versions = self.services.set(uid, service);
+        // Once such a Service is gone, nothing else relates its webhook to the members that it kept up.
+        let has_called_address = versions
+            .iter()
+            .any(|facts| self.extensions.calls_address_of(&facts.traits));
+
         self.services_changed(&versions, |workload, _| {
-            versions.iter().any(|facts| workload.is_selected_by(facts))
+            has_called_address || versions.iter().any(|facts| workload.is_selected_by(facts))
         })
     }
 
@@ -615,7 +620,8 @@ impl Index {
         uid: &Uid,
         extension: Option<ExtensionFacts>,
     ) -> Vec<FunctionId> {
-        self.extensions.set(&self.workloads, uid, extension)
+        self.extensions
+            .set(&self.workloads, &self.services, uid, extension)
     }
 
     /// Returns the functions whose plans may have changed through policies since the last call.

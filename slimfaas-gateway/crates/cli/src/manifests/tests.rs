@@ -1302,6 +1302,34 @@ fn the_group_of_a_webhook_stays_up_during_off_until_a_workload_consents() {
     }
 }
 
+#[test]
+fn the_group_of_a_webhook_stays_up_whichever_host_its_url_has() {
+    let addresses = json!({"clusterIP": "10.96.0.7", "clusterIPs": ["10.96.0.7", "fd00::7"]});
+
+    for (host, expected) in [
+        ("policy.shop", 2),
+        ("10.96.0.7", 2),
+        ("[fd00::7]", 2),
+        ("10.96.0.8", 0),
+        ("policy.example", 0),
+    ] {
+        let webhook = json!({
+            "apiVersion": "admissionregistration.k8s.io/v1", "kind": "MutatingWebhookConfiguration",
+            "metadata": {"name": "policy"},
+            "webhooks": [{"clientConfig": {"url": format!("https://{host}:8443/mutate")}}],
+        });
+
+        let report = as_group(vec![
+            webhook,
+            deployment("policy", "serve"),
+            patched(service("policy", "http"), json!({"spec": addresses})),
+            deployment("rules", "serve"),
+            service("rules", "http"),
+        ]);
+        assert_eq!(report.groups[0].stays_up.len(), expected, "{host}");
+    }
+}
+
 fn with_metadata(object: Value, metadata: Value) -> Value {
     patched(object, json!({"metadata": metadata}))
 }

@@ -1,23 +1,25 @@
 //! Finds the workloads that the API server calls, as a webhook or as an APIService.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use slimfaas_config::annotations::SAFE_TO_STOP;
-use slimfaas_kube_objects::extensions::ExtensionFacts;
+use slimfaas_kube_objects::extensions::{CalledService, ExtensionFacts};
 use slimfaas_kube_objects::object::Uid;
 use slimfaas_kube_objects::workload::Workload;
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::plan::BoundService;
+use slimfaas_model::plan::{BoundService, ServiceTraits};
 use slimfaas_model::spec::FunctionSpec;
 
 use super::multi_map::MultiMap;
+use super::services::ServiceIndex;
 use super::workloads::{WorkloadIndex, function_ids};
 
 #[derive(Default)]
 pub(super) struct ApiExtensions {
     by_uid: BTreeMap<Uid, ExtensionFacts>,
-    by_service: MultiMap<FunctionId, Uid>,
+    by_service: MultiMap<CalledService, Uid>,
 }
 
 impl ApiExtensions {
@@ -25,6 +27,7 @@ impl ApiExtensions {
     pub(super) fn set(
         &mut self,
         workloads: &WorkloadIndex,
+        services: &ServiceIndex,
         uid: &Uid,
         extension: Option<ExtensionFacts>,
     ) -> Vec<FunctionId> {
@@ -37,13 +40,13 @@ impl ApiExtensions {
         if let Some(former) = self.by_uid.remove(uid) {
             for service in former.services {
                 self.by_service.remove(&service, uid);
-                namespaces.insert(service.namespace);
+                namespaces.extend(namespaces_of(&service, services));
             }
         }
         if let Some(extension) = extension {
             for service in &extension.services {
                 self.by_service.insert(service.clone(), Uid::clone(uid));
-                namespaces.insert(Arc::clone(&service.namespace));
+                namespaces.extend(namespaces_of(service, services));
             }
             self.by_uid.insert(Uid::clone(uid), extension);
         }
@@ -56,11 +59,26 @@ impl ApiExtensions {
     }
 
     /// Returns whether the API server calls any Service of a namespace.
-    pub(super) fn calls_into(&self, namespace: &str) -> bool {
-        let mut entries = self.by_service.starting_at(FunctionId::new(namespace, ""));
-        entries
-            .next()
-            .is_some_and(|(service, _)| *service.namespace == *namespace)
+    pub(super) fn calls_into(&self, namespace: &str, services: &ServiceIndex) -> bool {
+        let first_name = CalledService::Named(FunctionId::new(namespace, ""));
+        if let Some((CalledService::Named(id), _)) = self.by_service.starting_at(first_name).next()
+            && *id.namespace == *namespace
+        {
+            return true;
+        }
+
+        // Addresses sort after names. Few extensions have one, whereas Services can be many.
+        let first_address = CalledService::At(Ipv4Addr::UNSPECIFIED.into());
+        self.by_service
+            .starting_at(first_address)
+            .flat_map(|(called, _)| namespaces_of(called, services))
+            .any(|called| *called == *namespace)
+    }
+
+    /// Returns whether the API server calls a Service by its cluster IP.
+    pub(super) fn calls_address_of(&self, service: &ServiceTraits) -> bool {
+        let mut addresses = service.addresses.iter().copied().map(CalledService::At);
+        addresses.any(|address| self.by_service.get(&address).next().is_some())
     }
 
     /// Returns the title of an extension that calls one of a workload's `services`, unless the
@@ -75,11 +93,28 @@ impl ApiExtensions {
             return None;
         }
 
-        services.iter().find_map(|bound| {
-            let service = FunctionId::new(&workload.id.namespace, &bound.service.name);
-            let uid = self.by_service.get(&service).next()?;
-            Some(self.by_uid.get(uid)?.title.as_str())
-        })
+        let uid = services
+            .iter()
+            .flat_map(|bound| references_to(&workload.id.namespace, bound.service))
+            .find_map(|called| self.by_service.get(&called).next())?;
+        Some(self.by_uid.get(uid)?.title.as_str())
+    }
+}
+
+/// Returns all ways to refer to a Service.
+fn references_to(namespace: &str, service: &ServiceTraits) -> impl Iterator<Item = CalledService> {
+    let name = CalledService::Named(FunctionId::new(namespace, &service.name));
+    let addresses = service.addresses.iter().copied().map(CalledService::At);
+    std::iter::once(name).chain(addresses)
+}
+
+fn namespaces_of(called: &CalledService, services: &ServiceIndex) -> Vec<Arc<str>> {
+    match called {
+        CalledService::Named(id) => vec![Arc::clone(&id.namespace)],
+        CalledService::At(address) => services
+            .at(*address)
+            .map(|service| service.namespace.as_str().into())
+            .collect(),
     }
 }
 

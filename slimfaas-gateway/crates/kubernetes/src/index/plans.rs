@@ -77,7 +77,7 @@ pub(super) fn plan_assuming(
 /// Returns the members whose plans depend on whether another member can wake their group, or is
 /// called by the API server.
 pub(super) fn members_affected_by_others(index: &Index, namespace: &str) -> Vec<FunctionId> {
-    let has_extension = index.extensions.calls_into(namespace);
+    let has_extension = index.extensions.calls_into(namespace, &index.services);
     let workloads = index.workloads.in_namespace(namespace);
     let members = workloads.filter(|tracked| group_of(tracked).is_some());
     function_ids(members.filter(|member| has_extension || !can_wake_group(index, member)))
@@ -91,7 +91,7 @@ fn api_extension_of_group<'a>(
 ) -> Option<&'a str> {
     let namespace = &*workload.id.namespace;
     let group = (namespace, spec.group.as_deref()?);
-    if !index.extensions.calls_into(namespace) || consents_itself(workload, spec) {
+    if !index.extensions.calls_into(namespace, &index.services) || consents_itself(workload, spec) {
         return None;
     }
 

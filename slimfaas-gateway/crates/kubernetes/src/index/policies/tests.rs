@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use slimfaas_config::annotations::{NamespaceAnnotations, RELAYED_CALLERS, SAFE_TO_STOP};
 use slimfaas_ebpf::contract::IdentityEntry;
 use slimfaas_kube_objects::decode::Decode;
-use slimfaas_kube_objects::extensions::ExtensionFacts;
+use slimfaas_kube_objects::extensions::{CalledService, ExtensionFacts};
 use slimfaas_kube_objects::fixtures::{decoded, outlined};
 use slimfaas_kube_objects::services::ServiceFacts;
 use slimfaas_model::plan::{Conflict, ScaleToZero};
@@ -648,7 +648,7 @@ fn a_member_that_the_api_server_calls_keeps_its_group_up() {
     let webhook = ExtensionFacts {
         uid: "webhook".into(),
         title: "MutatingWebhookConfiguration policy".to_owned(),
-        services: [db()].into(),
+        services: [CalledService::Named(db())].into(),
     };
 
     index.set_extension(&"webhook".into(), Some(webhook));
@@ -656,4 +656,27 @@ fn a_member_that_the_api_server_calls_keeps_its_group_up() {
     let sleep = index.plan(&db()).unwrap().sleep;
     assert_eq!(sleep.scale_to_zero, ScaleToZero::Harmful);
     assert!(sleep.keeps_group_up);
+}
+
+#[test]
+fn the_removal_of_a_service_that_a_webhook_calls_by_address_affects_all_members() {
+    let mut index = with_stoppable_member();
+    let spec = json!({
+        "selector": {"app": "db"}, "ports": [{"port": 5432}],
+        "clusterIP": "10.96.0.7", "clusterIPs": ["10.96.0.7"],
+    });
+    index.set_service(&"db".into(), ServiceFacts::of(object("shop", "db", &spec)));
+    let webhook = ExtensionFacts {
+        uid: "webhook".into(),
+        title: "MutatingWebhookConfiguration policy".to_owned(),
+        services: [CalledService::At([10, 96, 0, 7].into())].into(),
+    };
+    let web = FunctionId::new("shop", "web");
+
+    assert!(
+        index
+            .set_extension(&"webhook".into(), Some(webhook))
+            .contains(&web)
+    );
+    assert!(index.set_service(&"db".into(), None).contains(&web));
 }

@@ -67,6 +67,7 @@ fn month() -> GroupRecord {
         samples.push(GroupSample {
             phase: GroupPhase::Awake,
             cause,
+            may_be_asleep: false,
             was_called: true,
             requests,
             released: Resources::default(),
@@ -74,6 +75,7 @@ fn month() -> GroupRecord {
         samples.push(GroupSample {
             phase: GroupPhase::Asleep,
             cause: None,
+            may_be_asleep: false,
             was_called: true,
             requests,
             released: requests,

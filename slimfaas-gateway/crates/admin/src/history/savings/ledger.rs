@@ -41,6 +41,8 @@ pub struct GroupSample {
     pub phase: GroupPhase,
     /// The reason why the group is not asleep.
     pub cause: Option<RecordedCause>,
+    /// The group is in a dry run, and is up only because this gateway has just found its pods running.
+    pub may_be_asleep: bool,
     /// A client has used a member since this gateway started.
     pub was_called: bool,
     /// Requests of all members while they are awake.
@@ -187,6 +189,10 @@ impl GroupRecord {
         let secs = now.saturating_sub(previous);
         let Some(sample) = sample else { return 0 };
         if secs > GAP_SECS_MAX {
+            return 0;
+        }
+        // A group that has never slept has not done so before this gateway started either.
+        if sample.may_be_asleep && self.days.iter().any(|day| day.asleep_secs > 0) {
             return 0;
         }
 

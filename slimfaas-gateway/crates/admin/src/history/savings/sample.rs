@@ -50,6 +50,8 @@ pub(super) fn read(members: &[Arc<Function>]) -> Option<GroupSample> {
     Some(GroupSample {
         phase: decision.phase,
         cause,
+        may_be_asleep: members[0].spec.run_mode.is_dry()
+            && strongest.is_some_and(|entry| entry.up.reason == Reason::FoundRunning),
         was_called: was_called(members),
         requests: requests(members),
         released: members

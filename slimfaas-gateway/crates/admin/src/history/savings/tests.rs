@@ -158,6 +158,22 @@ async fn a_restart_is_no_wake_of_a_dry_run() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_first_timeout_of_a_new_gateway_is_unobserved_only_in_a_dry_run() {
+    for (mode, awake_seconds) in [(RunMode::Dry, 0), (RunMode::Real, 240)] {
+        let cluster = cluster();
+        run(&gateway(mode, None), &cluster, 12).await;
+
+        let report = run(&gateway(mode, Some(Reason::FoundRunning)), &cluster, 4).await;
+
+        assert_eq!(report.asleep_seconds, 600);
+        assert_eq!(report.observed_seconds, 600 + awake_seconds);
+    }
+
+    let new_dry_run = gateway(RunMode::Dry, Some(Reason::FoundRunning));
+    assert_eq!(run(&new_dry_run, &cluster(), 4).await.observed_seconds, 240);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_dry_run_counts_neither_in_metrics_nor_in_the_real_report() {
     let cluster = cluster();
     for (mode, metric) in [(RunMode::Dry, 0.0), (RunMode::Real, 1800.0)] {

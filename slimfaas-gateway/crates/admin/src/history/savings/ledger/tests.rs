@@ -11,6 +11,7 @@ fn asleep() -> GroupSample {
     GroupSample {
         phase: GroupPhase::Asleep,
         cause: None,
+        may_be_asleep: false,
         was_called: false,
         requests: REQUESTS,
         released: REQUESTS,
@@ -26,6 +27,7 @@ fn awake(caller: &str) -> GroupSample {
             caller: caller.to_owned(),
             example: String::new(),
         }),
+        may_be_asleep: false,
         was_called: true,
         requests: REQUESTS,
         released: Resources::default(),

@@ -72,6 +72,11 @@ impl RecentWorkloads {
         recent.map(|(id, _)| id.clone()).collect()
     }
 
+    /// Returns the time of a workload's last call, if it is noted.
+    pub fn last_call(&self, id: &FunctionId) -> Option<Tick> {
+        self.0.lock().get(id).copied()
+    }
+
     /// Returns each workload with the time of its last call.
     pub fn with_times(&self) -> BTreeMap<FunctionId, Tick> {
         self.0.lock().clone()

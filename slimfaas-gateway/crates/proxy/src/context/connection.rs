@@ -36,6 +36,7 @@ use crate::budget::Holding;
 use crate::client::admission::Admitted;
 use crate::client::streams::{Stream, Streams};
 use crate::client::timeouts::ConnectionActivity;
+use crate::forward::recent_caller::LastLookup;
 use crate::rejection::{ConnectionLimit, Rejection};
 use crate::route::Home;
 use crate::wire::headers::{CALLBACK, X_FORWARDED_FOR, is_forwarded};
@@ -73,6 +74,7 @@ pub(crate) struct Connection {
     cached_home: RefCell<Option<(Home, Tick)>>,
     /// The counters that the last request used.
     cached_counters: RefCell<Option<CallerCounters>>,
+    pub(crate) last_caller_lookup: LastLookup,
     pub(crate) activity: Arc<ConnectionActivity>,
     /// Delays the end of the process while the connection is in use.
     pub(crate) drain: drain::Watch,
@@ -140,6 +142,7 @@ impl Connection {
             allowed_route: RefCell::default(),
             cached_home: RefCell::default(),
             cached_counters: RefCell::default(),
+            last_caller_lookup: LastLookup::default(),
             streams: Streams::default(),
         }
     }

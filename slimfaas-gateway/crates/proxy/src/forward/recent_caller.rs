@@ -1,13 +1,16 @@
 //! Records which Jobs and functions call a function through the gateways, as node agents do for
 //! direct connections. The scaler decides which of these calls count during `OnClick`.
 
+use std::cell::RefCell;
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 
 use slimfaas_model::access::caller::Caller;
 use slimfaas_model::function::FunctionId;
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_registry::PeerPod;
+use slimfaas_registry::live::Live;
 use slimfaas_registry::view::Function;
 use slimfaas_registry::waits::{RENEWAL_INTERVAL, WorkloadWait};
 
@@ -30,6 +33,38 @@ enum CallerKind {
 /// Records one call of `target`.
 pub(crate) fn record(connection: &Connection, target: &Function) {
     if let CallerKind::Workload(caller) = identify(connection, target) {
+        publish(connection, &caller, target);
+    }
+}
+
+/// The last call of a connection whose caller was looked up.
+#[derive(Default)]
+pub(crate) struct LastLookup(RefCell<Option<(Arc<Live>, Tick)>>);
+
+/// Records a call that is not sampled, so that the callers of a busy function cannot hide a Job. A
+/// connection looks its caller up once in each [`RENEWAL_INTERVAL`].
+#[inline]
+pub(super) fn record_if_due(connection: &Connection, target: &Function, now: Tick) {
+    let mut last_lookup = connection.last_caller_lookup.0.borrow_mut();
+    if let Some((live, due_at)) = &*last_lookup
+        && Arc::ptr_eq(live, &target.live)
+        && now < *due_at
+    {
+        return;
+    }
+
+    *last_lookup = Some((Arc::clone(&target.live), now + RENEWAL_INTERVAL));
+    record_unless_recent(connection, target, now);
+}
+
+/// Spares the peers a message for each connection of a caller that reuses none.
+#[cold]
+fn record_unless_recent(connection: &Connection, target: &Function, now: Tick) {
+    let CallerKind::Workload(caller) = identify(connection, target) else {
+        return;
+    };
+    let recorded_at = target.live.recent_callers.last_call(&caller);
+    if recorded_at.is_none_or(|at| at.until(now) >= RENEWAL_INTERVAL) {
         publish(connection, &caller, target);
     }
 }

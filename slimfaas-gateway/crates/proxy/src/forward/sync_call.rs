@@ -80,6 +80,8 @@ pub(crate) async fn serve(
                 user_agent(&head),
             ));
             recent_caller::record(&connection, function);
+        } else {
+            recent_caller::record_if_due(&connection, function, at);
         }
     }
 

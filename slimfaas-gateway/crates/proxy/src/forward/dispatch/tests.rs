@@ -1,6 +1,7 @@
 //! Tests of the retries of a request whose pod was frozen or cordoned. Time is paused.
 
 mod ejections;
+mod recent_callers;
 mod tenants;
 mod wakes;
 

@@ -345,6 +345,13 @@ tests:
       - {series: 'slimfaaskafka_stalled_seconds{namespace="ill", topic="t"}', values: 0+60x21}
       - {series: 'slimfaaskafka_stalled_seconds{namespace="well", topic="t"}', values: 0x18 60 120 180}
 
+      # SlimFaasKafkaStalled: a function of that name is off elsewhere; the receiver is off, or has just been.
+      - {series: 'slimfaaskafka_stalled_seconds{namespace="ill", topic="namesake", function="off"}', values: 0+60x21}
+      - {series: 'slimfaaskafka_stalled_seconds{namespace="well", topic="near", function="off"}', values: 0+60x21}
+      - {series: 'slimfaaskafka_stalled_seconds{namespace="well", topic="far", function="off.shop"}', values: 0+60x21}
+      - {series: 'slimfaas_function_scheduled_off{namespace="well", function="off"}', values: 1x21}
+      - {series: 'slimfaas_function_scheduled_off{namespace="shop", function="off"}', values: 1x17 stale}
+
       # SlimFaasKafkaRecordsNotDelivered: just now, and before the first scrape; long ago, and never.
       - {series: 'slimfaaskafka_records_total{namespace="ill", outcome="expired"}', values: 0x15 1x6}
       - {series: 'slimfaaskafka_records_total{namespace="ill", outcome="expired", topic="new"}', values: _x15 1x6}
@@ -363,6 +370,7 @@ tests:
         exp_samples:
           - {value: 1, labels: '{alertname="SlimFaasKafkaUnreachable", namespace="ill", topic="t"}'}
           - {value: 1, labels: '{alertname="SlimFaasKafkaStalled", namespace="ill", topic="t"}'}
+          - {value: 1, labels: '{alertname="SlimFaasKafkaStalled", namespace="ill", topic="namesake"}'}
           - {value: 1, labels: '{alertname="SlimFaasKafkaRecordsNotDelivered", namespace="ill", outcome="expired"}'}
           - {value: 1, labels: '{alertname="SlimFaasKafkaRecordsNotDelivered", namespace="ill", outcome="expired", topic="new"}'}
           - {value: 1, labels: '{alertname="SlimFaasKafkaRecordsNotDelivered", namespace="ill", outcome="set_aside"}'}

@@ -95,7 +95,13 @@ spec:
             summary: The connector cannot read the offsets of the group {{ $labels.group }} in {{ $labels.topic }}.
             runbook: The connector's log names the cause; see docs/guides/kafka.md#troubleshooting.
         - alert: SlimFaasKafkaStalled
-          expr: max by (namespace, topic, group) (slimfaaskafka_stalled_seconds) > 300
+          # The backlog of an Off period gets the time of a wake. A binding names its function as NAME or NAME.NAMESPACE.
+          expr: |-
+            max by (namespace, topic, group) (
+              slimfaaskafka_stalled_seconds
+              unless on (namespace, function) max_over_time(slimfaas_function_scheduled_off[10m])
+              unless on (function) label_join(max_over_time(slimfaas_function_scheduled_off[10m]), "function", ".", "function", "namespace")
+            ) > 300
           labels: {severity: warning}
           annotations:
             summary: The group {{ $labels.group }} has committed nothing in a partition of {{ $labels.topic }} for five minutes.

@@ -2,6 +2,7 @@
 //! chart's memory limits. Needs root, etcd and kube-apiserver.
 
 use std::net::TcpListener;
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -11,7 +12,7 @@ use slimfaas_tests::control_plane::{
     ADMIN_TOKEN, Agent, ControlPlane, NODE, collection_path, object_path,
 };
 use slimfaas_tests::gateway::Gateway;
-use slimfaas_tests::process::free_address;
+use slimfaas_tests::process::{self, Scratch, free_address};
 use slimfaas_tests::require::skip_or_fail;
 use slimfaas_tests::wait::{Wait, wait_until};
 use slimfaas_tests::{report, tools};
@@ -460,4 +461,39 @@ fn an_object_beyond_the_bounds_is_named_and_costs_its_neighbours_only_their_slee
 
     plane.delete(&object_path(&small("Deployment", SERVED, "large")))?;
     await_answers(false, 404)
+}
+
+#[test]
+fn status_and_report_name_a_namespace_whose_only_workload_is_beyond_the_bounds() -> Result<()> {
+    const TOKEN: &str = "a-token-of-the-tests-that-everybody-may-know";
+
+    let Some(plane) = start_plane("status_and_report_name_a_namespace")? else {
+        return Ok(());
+    };
+    // A member needs no annotation of its own.
+    let mut large = small("Deployment", SERVED, "large");
+    let template = &mut large["spec"]["template"];
+    template["metadata"]["annotations"] = json!({});
+    template["spec"]["containers"][0]["env"] = vec![json!({"name": "A"}); 10_000].into();
+    plane.create(&large)?;
+
+    let scratch = Scratch::new("unread")?;
+    let token = scratch.path().join("token");
+    std::fs::write(&token, TOKEN)?;
+    let token = token.display().to_string();
+    let gateway = plane
+        .install(&[])?
+        .start_gateway(&[("SlimFaas__AdminTokenFile", &token)], None)?;
+
+    for name in ["status", "report"] {
+        wait_until(name, TIMEOUT, || {
+            let mut command = Command::new(tools::gateway_binary()?);
+            let url = format!("http://{}", gateway.address);
+            command.args([name, "--url", &url, "--token-file", &token]);
+            let (_, text) = process::run(name, &mut command, TIMEOUT, scratch.path())?;
+            Ok(text.contains("the namespace served, because deployments/large"))
+        })
+        .with_context(|| gateway.log())?;
+    }
+    Ok(())
 }

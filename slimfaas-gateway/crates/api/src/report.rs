@@ -21,6 +21,19 @@ pub struct SavingsReport {
     pub removed: RemovedGroups,
     /// Number of functions outside of any group, which the report does not cover.
     pub single_functions: usize,
+    /// The namespaces that have no group here because they cannot be read.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unread_namespaces: Vec<UnreadNamespace>,
+}
+
+/// A served namespace of which the gateway knows no workload, because it is beyond a limit.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "PascalCase")]
+pub struct UnreadNamespace {
+    /// Name of the namespace.
+    pub name: String,
+    /// The limit that it exceeds, with the remedy.
+    pub reason: String,
 }
 
 /// The real savings of groups that no longer exist.

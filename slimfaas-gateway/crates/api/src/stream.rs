@@ -16,6 +16,7 @@ use self::settings::{DurableSettings, FunctionSettings};
 use crate::group::{GroupMembership, GroupOverview};
 use crate::history::{ColdStartTimings, StepRow};
 use crate::jobs::JobStatus;
+use crate::report::UnreadNamespace;
 
 /// The data of an event.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -345,6 +346,9 @@ pub struct StatusSummary {
     /// The gateways that have not answered. Their counts are missing.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub missing_gateways: Vec<String>,
+    /// The namespaces whose functions are missing because they cannot be read.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unread_namespaces: Vec<UnreadNamespace>,
 }
 
 /// The time since an event, serialized as whole seconds.

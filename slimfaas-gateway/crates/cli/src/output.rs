@@ -6,6 +6,7 @@ use anyhow::Result;
 use clap::{Args, ValueEnum};
 use serde::Serialize;
 use serde_json::Value;
+use slimfaas_api::report::UnreadNamespace;
 use tabwriter::TabWriter;
 
 /// The content of a table cell without a value.
@@ -97,6 +98,14 @@ pub(crate) fn describe_missing_gateways(names: &[String]) -> Option<String> {
     let names = printable(&names.join(", "));
     Some(format!(
         "No answer from {names}, whose calls are not counted here."
+    ))
+}
+
+/// Says why a namespace has no row.
+pub(crate) fn describe_unread(namespace: &UnreadNamespace) -> String {
+    let UnreadNamespace { name, reason } = namespace;
+    printable(&format!(
+        "Not covered: the namespace {name}, because {reason}."
     ))
 }
 

@@ -8,7 +8,7 @@ mod logs;
 mod scale;
 mod victims;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -115,6 +115,10 @@ impl Orchestrator for KubeOrchestrator {
         let index = self.index();
         let mut pods = index.pods.owned_by(&owner);
         pods.any(PodFacts::may_be_running)
+    }
+
+    fn oversized_objects(&self) -> BTreeMap<Arc<str>, Arc<str>> {
+        self.index().namespaces.oversized.clone()
     }
 
     fn start_failure(&self, workload: &FunctionId) -> Option<StartFailure> {

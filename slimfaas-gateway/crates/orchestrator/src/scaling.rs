@@ -127,6 +127,11 @@ pub trait Orchestrator: Send + Sync + 'static {
         false
     }
 
+    /// Returns the name of one object that is too large to read, for each namespace that has any.
+    fn oversized_objects(&self) -> BTreeMap<Arc<str>, Arc<str>> {
+        BTreeMap::new()
+    }
+
     /// Returns why a workload, function or not, lacks ready replicas, if the orchestrator knows.
     /// Sends no request.
     fn start_failure(&self, _workload: &FunctionId) -> Option<StartFailure> {

@@ -27,7 +27,7 @@ use slimfaas_scaler::explain::{present_example, span};
 use tokio::time::{sleep, timeout};
 
 use self::ledger::{GroupRecord, SavingsLedger, record_key};
-use super::{History, reading_time};
+use super::{History, reading_time, views};
 
 /// Time between two samples, and so the largest error of one stop or start.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
@@ -188,6 +188,11 @@ impl History {
             ReportScope::Tenant(name) => (view.functions_in(name), Some(&**name)),
         };
 
+        let mut unread_namespaces = views::unread_namespaces(&view, orchestrator);
+        if let ReportScope::Namespace(name) | ReportScope::Tenant(name) = scope {
+            unread_namespaces.retain(|namespace| *namespace.name == **name);
+        }
+
         let now = unix_secs();
         let mut groups = Vec::new();
         let mut existing = BTreeSet::new();
@@ -239,6 +244,7 @@ impl History {
         SavingsReport {
             until: now * 1000,
             single_functions: single.count(),
+            unread_namespaces,
             groups,
             removed,
         }

@@ -1,10 +1,16 @@
 //! Converts the history into the API's models, for its route and the status stream.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use slimfaas_api::history::{ColdStartTimings, StepRow};
+use slimfaas_api::report::UnreadNamespace;
 use slimfaas_api::status::PhaseTiming;
+use slimfaas_orchestrator::Orchestrator;
+use slimfaas_registry::listing::Excess;
 use slimfaas_registry::start::StartReceipt;
+use slimfaas_registry::view::View;
 
 use super::record::ReplicaStep;
 
@@ -50,6 +56,32 @@ pub(crate) fn cold_start_timings(receipt: StartReceipt) -> ColdStartTimings {
 /// Converts to milliseconds with microsecond precision.
 pub(super) fn fractional_millis(time: Duration) -> f64 {
     (time.as_secs_f64() * 1e6).round() / 1e3
+}
+
+/// Returns the namespaces that have no function because they exceed a limit. In any other, the
+/// functions show the cause themselves.
+pub(crate) fn unread_namespaces(
+    view: &View,
+    orchestrator: &dyn Orchestrator,
+) -> Vec<UnreadNamespace> {
+    let mut excesses = BTreeMap::new();
+    for (namespace, object) in orchestrator.oversized_objects() {
+        excesses.insert(namespace, Excess::ObjectSize(object));
+    }
+    for namespace in view.listing().unlisted() {
+        if let Some(excess) = view.listing().excess(namespace) {
+            excesses.insert(Arc::clone(namespace), excess);
+        }
+    }
+
+    excesses
+        .into_iter()
+        .filter(|(namespace, _)| view.functions_in(namespace).is_empty())
+        .map(|(namespace, excess)| UnreadNamespace {
+            name: namespace.to_string(),
+            reason: excess.to_string(),
+        })
+        .collect()
 }
 
 #[cfg(test)]

@@ -17,7 +17,9 @@ use slimfaas_model::status::FunctionState;
 use slimfaas_scaler::explain::span;
 
 use crate::connection::GatewayConnection;
-use crate::output::{OutputOptions, cell, describe_missing_gateways, format_bytes, note, table};
+use crate::output::{
+    OutputOptions, cell, describe_missing_gateways, describe_unread, format_bytes, note, table,
+};
 use crate::received::Received;
 
 type ReceivedFunction = Received<FunctionOverview<Received<QueueOverview>>>;
@@ -37,8 +39,20 @@ pub(super) async fn list_functions(
     output: &OutputOptions,
 ) -> Result<()> {
     let ReceivedState {
-        functions, groups, ..
+        functions,
+        groups,
+        summary,
+        ..
     } = fetch_state(gateway).await?;
+
+    for namespace in summary
+        .iter()
+        .flat_map(|summary| &summary.unread_namespaces)
+    {
+        if gateway.shows(&namespace.name) {
+            note(&describe_unread(namespace));
+        }
+    }
 
     // A group's line stands for its members, except for those that need attention.
     let rows: Vec<_> = functions

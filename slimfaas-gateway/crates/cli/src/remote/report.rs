@@ -279,6 +279,7 @@ mod tests {
         let savings = SavingsReport {
             until: 0,
             single_functions: 0,
+            unread_namespaces: Vec::new(),
             groups: vec![controller, preview, watched],
             removed: RemovedGroups {
                 count: 3,
@@ -296,6 +297,23 @@ mod tests {
     #[test]
     fn text_begins_with_the_savings_and_what_is_in_the_way() {
         insta::assert_snapshot!(text::render(&fleet(), &arguments(Some(0.5))));
+    }
+
+    #[test]
+    fn text_names_an_unread_namespace_with_or_without_groups() {
+        for mut output in [fleet(), report(Vec::new(), None)] {
+            output.savings.unread_namespaces = vec![slimfaas_api::report::UnreadNamespace {
+                name: "huge".to_owned(),
+                reason: "Deployment web is too large to read".to_owned(),
+            }];
+
+            let text = text::render(&output, &arguments(None));
+
+            assert!(
+                text.contains("the namespace huge, because Deployment web"),
+                "{text}"
+            );
+        }
     }
 
     #[test]

@@ -33,7 +33,7 @@ use super::summary::summarize;
 use super::traffic::{FunctionTraffic, OwnTraffic, TrafficReport};
 use crate::api::audience::Audience;
 use crate::api::job_views;
-use crate::history::History;
+use crate::history::{History, views};
 use crate::peers::PeerReplies;
 
 /// Recheck interval for dependencies: those that are not functions change without a change of the
@@ -131,7 +131,15 @@ impl StatusCollector {
 
         let now_ms = clock::unix_millis();
         let edges = traffic.edges(now_ms);
-        let summary = summarize(&functions, &edges, &traffic, of_peers.missing, now_ms);
+        let unread = views::unread_namespaces(&view, &*self.sources.orchestrator);
+        let summary = summarize(
+            &functions,
+            &edges,
+            &traffic,
+            of_peers.missing,
+            unread,
+            now_ms,
+        );
         StatusReading {
             functions,
             groups,

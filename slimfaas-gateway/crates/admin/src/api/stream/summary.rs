@@ -1,5 +1,6 @@
 //! Computes the totals over all functions.
 
+use slimfaas_api::report::UnreadNamespace;
 use slimfaas_api::stream::{Age, CallEdge, QueueOverview, StatusSummary};
 use slimfaas_model::status::FunctionState;
 
@@ -19,6 +20,7 @@ pub(super) fn summarize(
     edges: &[CallEdge],
     traffic: &TrafficReport,
     missing_gateways: Vec<String>,
+    unread_namespaces: Vec<UnreadNamespace>,
     now_ms: u64,
 ) -> StatusSummary {
     let ready = rows.iter().filter(|row| row.function.replicas_up() > 0);
@@ -49,6 +51,7 @@ pub(super) fn summarize(
         asleep_ratio: ratio(sleep.asleep_secs as f64, sleep.total_secs as f64),
         requests: traffic.rates_last_hour(now_ms),
         missing_gateways,
+        unread_namespaces,
     }
 }
 

@@ -9,6 +9,7 @@ use slimfaas_orchestrator::{ScaleError, Scaling};
 use slimfaas_registry::decision::{
     Decision, GroupDecision, Reason, ReasonEffect, ReasonScope, ReasonTerm, UpReason,
 };
+use slimfaas_registry::listing::{Excess, ListState, Listing};
 use slimfaas_registry::pod::{Pod, PodState};
 use slimfaas_registry::{FunctionReport, Registry};
 
@@ -24,6 +25,13 @@ impl Orchestrator for MemoryOrchestrator {
 
     fn dependency_ready(&self, _: &FunctionId, _: &Dependency) -> Option<bool> {
         None
+    }
+
+    fn oversized_objects(&self) -> BTreeMap<Arc<str>, Arc<str>> {
+        let namespaces = ["huge", "shop"].into_iter();
+        namespaces
+            .map(|name| (name.into(), "Deployment web".into()))
+            .collect()
     }
 
     fn load_savings(&self) -> BoxFuture<'_, io::Result<Option<Vec<u8>>>> {
@@ -144,6 +152,28 @@ async fn a_crash_loses_only_the_time_since_the_last_save_and_says_so() {
     assert_eq!(report.observed_seconds, 660);
     assert_eq!(report.unobserved_seconds, 48 * 3600 + 121);
     assert_eq!(report.wakes, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn names_the_unread_namespaces_of_its_scope_that_have_no_group() {
+    let cluster = cluster();
+    let history = gateway(RunMode::Real, None);
+    history
+        .registry
+        .set_listing(Listing::AllExcept(BTreeMap::from([
+            ("busy".into(), ListState::NotEvaluable(Excess::Churn)),
+            ("new".into(), ListState::Partial),
+        ])));
+
+    for (scope, expected) in [
+        (ReportScope::All, &["busy", "huge"][..]),
+        (ReportScope::Namespace("huge".into()), &["huge"]),
+        (ReportScope::Tenant("shop".into()), &[]),
+    ] {
+        let unread = history.report(&scope, 30, &*cluster).unread_namespaces;
+        let names: Vec<_> = unread.iter().map(|namespace| &*namespace.name).collect();
+        assert_eq!(names, expected);
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -7,7 +7,7 @@ use slimfaas_config::plural::counted;
 use slimfaas_scaler::explain::span;
 
 use super::{NearlyEmptyNode, PricedHours, ReportArguments, ReportOutput};
-use crate::output::{cell, table, wrap, wrap_advice};
+use crate::output::{cell, describe_unread, table, wrap, wrap_advice};
 use crate::remote::overview::{format_requests, group_name};
 
 const NO_GROUPS: &str = "There are no groups yet, and single functions have no report. A dry run \
@@ -20,9 +20,14 @@ const UNCALLED: &str = "Nobody has called these groups. They may be unused, or b
     that must not sleep; opt those out with the label slimfaas.io/served-by=none.";
 
 pub(super) fn render(report: &ReportOutput, arguments: &ReportArguments) -> String {
+    let mut unread = String::new();
+    for namespace in &report.savings.unread_namespaces {
+        wrap(&describe_unread(namespace), "", &mut unread);
+    }
+
     let groups = &report.savings.groups;
     if groups.is_empty() && report.savings.removed.count == 0 {
-        return NO_GROUPS.to_owned();
+        return unread + NO_GROUPS;
     }
 
     let mut sections = vec![summary(report)];
@@ -38,6 +43,9 @@ pub(super) fn render(report: &ReportOutput, arguments: &ReportArguments) -> Stri
 
     sections.extend(groups.iter().filter_map(|group| findings(group, arguments)));
     sections.extend(report.nodes.as_deref().and_then(describe_nodes));
+    if !unread.is_empty() {
+        sections.push(unread);
+    }
     if report.savings.single_functions > 0 {
         let functions = counted(report.savings.single_functions, "function");
         sections.push(format!(

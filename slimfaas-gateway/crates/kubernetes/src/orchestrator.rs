@@ -117,6 +117,17 @@ impl Orchestrator for KubeOrchestrator {
         pods.any(PodFacts::may_be_running)
     }
 
+    fn would_be_skipped(&self, job: &FunctionId) -> bool {
+        // The Job may be gone, whereas agents still report its last connection.
+        let cron_job = PodOwner::new(&job.namespace, JOB, &job.name).caller_id();
+        cron_job != *job
+            && self
+                .index()
+                .findings
+                .assumed_suspensions
+                .contains(&cron_job)
+    }
+
     fn oversized_objects(&self) -> BTreeMap<Arc<str>, Arc<str>> {
         self.index().namespaces.oversized.clone()
     }

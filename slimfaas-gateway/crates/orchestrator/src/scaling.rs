@@ -127,6 +127,11 @@ pub trait Orchestrator: Send + Sync + 'static {
         false
     }
 
+    /// Returns whether a Job of this name runs only because a dry run has not suspended its CronJob.
+    fn would_be_skipped(&self, _job: &FunctionId) -> bool {
+        false
+    }
+
     /// Returns the name of one object that is too large to read, for each namespace that has any.
     fn oversized_objects(&self) -> BTreeMap<Arc<str>, Arc<str>> {
         BTreeMap::new()

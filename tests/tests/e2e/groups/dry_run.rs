@@ -41,6 +41,7 @@ enum TwinTraffic {
     /// The same from the [`Self::Unused`] group, which sleeps.
     PoolOfSleeper,
     DailyJob,
+    /// Its Jobs also connect to the [`Self::Unused`] group.
     FrequentJob,
     /// Requests between these seconds of the window.
     Visit(u64, u64),
@@ -212,15 +213,16 @@ impl Twin<'_> {
     }
 
     /// Causes the traffic that is limited to the window.
-    fn act(&self, began: Instant) -> Result<()> {
+    fn act(&self, began: Instant, unused: &Self) -> Result<()> {
         match self.traffic {
             TwinTraffic::DailyJob => {
-                self.create_cron_job(&cron::next_minute().format("%M %H * * *").to_string())?;
+                let schedule = cron::next_minute().format("%M %H * * *").to_string();
+                self.create_cron_job(&schedule, None)?;
             }
             TwinTraffic::FrequentJob => {
                 // The gateways must know the CronJob before its first Job is due.
                 thread::sleep(Duration::from_secs((65 - Utc::now().second()).into()));
-                self.create_cron_job("* * * * *")?;
+                self.create_cron_job("* * * * *", Some(unused))?;
             }
             TwinTraffic::Visit(from, to) => {
                 thread::sleep(Duration::from_secs(from));
@@ -234,12 +236,23 @@ impl Twin<'_> {
         Ok(())
     }
 
-    fn create_cron_job(&self, schedule: &str) -> Result<()> {
+    fn create_cron_job(&self, schedule: &str, called: Option<&Self>) -> Result<()> {
         let mut cron_job = batch::cron_job("export", &json!({}));
         let spec = &mut cron_job["spec"];
         spec["schedule"] = json!(schedule);
         spec["timeZone"] = json!("UTC");
         spec["jobTemplate"]["spec"]["activeDeadlineSeconds"] = json!(35);
+
+        if let Some(called) = called {
+            // Any client will do, since the connection counts whatever the answer is.
+            let host = called.app.dns_name("web");
+            let script = format!("while sleep 2; do redis-cli -h {host} -p 80 ping; done");
+            let pod = &mut spec["jobTemplate"]["spec"]["template"]["spec"];
+            pod["containers"] =
+                json!([{"name": "main", "image": "host", "command": ["sh", "-c", script]}]);
+            pod["terminationGracePeriodSeconds"] = json!(1);
+            self.app.installation.programs.mount_into(pod)?;
+        }
         self.app.fixture.apply(&cron_job.to_string())
     }
 }
@@ -257,7 +270,7 @@ fn compare(twins: &[Twin<'_>]) -> Result<()> {
     thread::scope(|scope| {
         let mut clients = Vec::new();
         for twin in twins {
-            clients.push(scope.spawn(move || twin.act(began)));
+            clients.push(scope.spawn(move || twin.act(began, &twins[twin.app.copy])));
         }
         thread::sleep(WINDOW);
         let mut clients = clients.into_iter();

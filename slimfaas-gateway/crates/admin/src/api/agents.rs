@@ -80,8 +80,11 @@ fn record_connections(api: &Api, view: &View, mut connections: PodConnections, n
 
     if function.spec.run_mode.is_dry() {
         connections.ignore_callers(|namespace, name| {
-            let caller = view.function(&FunctionId::new(namespace, name));
-            caller.is_some_and(|caller| caller.would_be_stopped())
+            let caller = FunctionId::new(namespace, name);
+            match view.function(&caller) {
+                Some(caller) => caller.would_be_stopped(),
+                None => api.orchestrator.would_be_skipped(&caller),
+            }
         });
     }
 

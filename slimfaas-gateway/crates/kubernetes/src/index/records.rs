@@ -92,6 +92,8 @@ pub(crate) struct ReconcilerFindings {
     /// The members whose operator does not act on their stop.
     pub(crate) stalled_stops: BTreeSet<Uid>,
     pub(crate) jobs: BTreeMap<GroupId, GroupJobs>,
+    /// The CronJobs of dry runs that would be suspended, and would have no Job left.
+    pub(crate) assumed_suspensions: BTreeSet<FunctionId>,
     /// The owners of the pods that no gateway can stop, by group.
     pub(crate) unmanaged_owners: BTreeMap<GroupId, Arc<[String]>>,
     /// The sentences about stops and restores that have failed. Only the leader has any.

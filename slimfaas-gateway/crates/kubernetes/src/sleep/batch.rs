@@ -4,7 +4,7 @@
 //! at most once a day runs on time, except during `Off`. Any other is also suspended during sleep
 //! and `OnClick`. Missed runs are skipped.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use chrono::{DateTime, TimeDelta, Timelike, Utc};
@@ -317,6 +317,25 @@ impl CronJobFacts {
     }
 }
 
+/// Returns the `cron_jobs` that may not run in the state of their group, and have none of the `jobs`.
+/// A Job that has begun before a suspension goes on.
+pub(crate) fn without_runs<'a>(
+    cron_jobs: &[(&CronJobFacts, CronJobGroup)],
+    jobs: impl Iterator<Item = &'a UnfinishedJob>,
+) -> BTreeSet<FunctionId> {
+    let running: BTreeSet<_> = jobs
+        .filter_map(|job| job.object.controller.as_ref())
+        .collect();
+
+    let mut idle = BTreeSet::new();
+    for (cron_job, group) in cron_jobs {
+        if cron_job.may_run(*group) == Some(false) && !running.contains(&cron_job.object.uid) {
+            idle.insert(cron_job.object.id.clone());
+        }
+    }
+    idle
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -488,6 +507,30 @@ mod tests {
             facts.decide(InPhase(Asleep, Distant), "own", Echo::RuledOut, 0),
             None
         );
+    }
+
+    #[test]
+    fn a_cron_job_has_no_runs_once_it_is_suspended_and_its_last_job_has_ended() {
+        let owner = json!({
+            "apiVersion": "batch/v1", "kind": "CronJob", "name": "report", "uid": "u",
+            "controller": true,
+        });
+        let job = json!({
+            "metadata": {"uid": "j", "namespace": "shop", "name": "job", "ownerReferences": [owner]},
+            "spec": {},
+        });
+        let job = UnfinishedJob::new(BatchObject::of_unfinished_job(&decoded(&job)).unwrap());
+        let report = cron_job(false, "", "");
+
+        for (group, job, expected) in [
+            (InPhase(Asleep, Distant), None, true),
+            (InPhase(Stopping, Distant), Some(&job), false),
+            (InPhase(Awake, Distant), None, false),
+            (Unknown, None, false),
+        ] {
+            let idle = without_runs(&[(&report, group)], job.into_iter());
+            assert_eq!(idle.contains(&report.object.id), expected, "{group:?}");
+        }
     }
 
     #[test]

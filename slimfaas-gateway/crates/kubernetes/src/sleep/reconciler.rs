@@ -39,7 +39,7 @@ use self::queues::SleepQueues;
 use self::rollout_tracker::RolloutTracker;
 use self::stop_tracker::StopTracker;
 use super::autoscalers::{self, AutoscalerGoal};
-use super::batch::{BatchObject, CronJobFacts, CronJobGroup, UnfinishedJob};
+use super::batch::{self, BatchObject, CronJobFacts, CronJobGroup, UnfinishedJob};
 use super::client::{OrphanedRecords, SleepClient};
 use super::grace_period;
 use super::overlap::{self, Overlap};
@@ -329,6 +329,7 @@ impl SleepReconciler {
             unmanaged_owners: index.unmanaged_owners(),
             stalled_stops: self.stops.stalled(now),
             jobs: self.collect_jobs(index, now),
+            assumed_suspensions: self.collect_assumed_suspensions(index),
             failed_writes: self.collect_failed_writes(index),
         }
     }
@@ -483,6 +484,19 @@ impl SleepReconciler {
                 self.groups.insert(group, state);
             }
         }
+    }
+
+    fn collect_assumed_suspensions(&self, index: &Index) -> BTreeSet<FunctionId> {
+        let mut in_dry_runs = Vec::new();
+        for cron_job in self.cron_jobs.values() {
+            if index.namespaces.is_dry(&cron_job.object.id.namespace)
+                && let Some(group) = group_of(&cron_job.object, index)
+                && let Some(state) = self.groups.get(&group)
+            {
+                in_dry_runs.push((cron_job, *state));
+            }
+        }
+        batch::without_runs(&in_dry_runs, self.unfinished_jobs.values())
     }
 
     fn collect_jobs(&self, index: &Index, now: i64) -> BTreeMap<GroupId, GroupJobs> {

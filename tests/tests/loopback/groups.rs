@@ -616,6 +616,44 @@ fn a_function_wakes_a_group_during_on_click_only_while_it_is_held() -> Result<()
     wait_for_replicas(&gateway, "web", 0)
 }
 
+#[test]
+fn a_chain_of_calls_leads_through_a_function_that_is_awake_and_busy() -> Result<()> {
+    // The local mode does not identify the callers of a public path while its function is awake.
+    const PRIVATE: &str = r#"SlimFaas/PathsStartWithVisibility: "Private:/hello/front","#;
+
+    for route in ["function", "async-function"] {
+        let dir = Scratch::new("busy-chain")?;
+        let [address, gate, answers] =
+            ["address", "gate", "answers"].map(|name| dir.path().join(name).display().to_string());
+        let curl = format!("curl --silent http://$(cat {address})");
+        let call_once = format!(
+            "( (until [ -e {gate} ]; do sleep 0.1; done; {curl}/{route}/middle/hello/front) &)"
+        );
+        let keep_calling =
+            format!("(while sleep 0.2; do {curl}/function/web/hello/middle; done >{answers} &)");
+        let gateway = start(&[
+            function("front", &call_once, ""),
+            function("middle", &keep_calling, PRIVATE),
+            member("web", &always("OnClick")),
+        ])?;
+        std::fs::write(&address, gateway.address.to_string())?;
+        run(&gateway, "wake front --for 1h")?;
+
+        // These calls use up the samples of `middle`, so that none is left for that of `front`.
+        let has_answer = |words: &str| {
+            for _ in 0..50 {
+                ensure!(call(&gateway, "middle")? == 200);
+            }
+            Ok(std::fs::read_to_string(&answers)?.contains(words))
+        };
+        wait_until("web is off", LIMIT, || has_answer("scheduled-off"))?;
+
+        std::fs::write(&gate, "")?;
+        wait_until(route, LIMIT, || has_answer("Hello middle"))?;
+    }
+    Ok(())
+}
+
 /// The header that the button of the waiting page sends.
 const PRESS: &str = "SlimFaas-Wake: 1\r\n";
 

@@ -36,7 +36,7 @@ use crate::budget::Holding;
 use crate::client::admission::Admitted;
 use crate::client::streams::{Stream, Streams};
 use crate::client::timeouts::ConnectionActivity;
-use crate::forward::recent_caller::LastLookup;
+use crate::forward::recent_caller::CallerLookup;
 use crate::rejection::{ConnectionLimit, Rejection};
 use crate::route::Home;
 use crate::wire::headers::{CALLBACK, X_FORWARDED_FOR, is_forwarded};
@@ -74,7 +74,8 @@ pub(crate) struct Connection {
     cached_home: RefCell<Option<(Home, Tick)>>,
     /// The counters that the last request used.
     cached_counters: RefCell<Option<CallerCounters>>,
-    pub(crate) last_caller_lookup: LastLookup,
+    /// Limits how often the caller is looked up for the record of recent callers.
+    pub(crate) last_caller_lookup: RefCell<Option<CallerLookup>>,
     pub(crate) activity: Arc<ConnectionActivity>,
     /// Delays the end of the process while the connection is in use.
     pub(crate) drain: drain::Watch,
@@ -142,7 +143,7 @@ impl Connection {
             allowed_route: RefCell::default(),
             cached_home: RefCell::default(),
             cached_counters: RefCell::default(),
-            last_caller_lookup: LastLookup::default(),
+            last_caller_lookup: RefCell::default(),
             streams: Streams::default(),
         }
     }

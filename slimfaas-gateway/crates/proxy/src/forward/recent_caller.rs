@@ -1,7 +1,6 @@
 //! Records which Jobs and functions call a function through the gateways, as node agents do for
 //! direct connections. The scaler decides which of these calls count during `OnClick`.
 
-use std::cell::RefCell;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,8 +25,10 @@ enum CallerKind {
     Workload(FunctionId),
     /// No known pod. A migration connects before the kubelet has reported the address of its pod.
     Unidentified,
-    /// A member of the target's group, or a caller that neither is a Job nor can be held awake.
-    Other,
+    /// The target itself, or a member of its group.
+    Member,
+    /// A caller that neither is a Job nor can be held awake, such as an ingress controller.
+    Visitor,
 }
 
 /// Records one call of `target`.
@@ -37,35 +38,49 @@ pub(crate) fn record(connection: &Connection, target: &Function) {
     }
 }
 
-/// The last call of a connection whose caller was looked up.
-#[derive(Default)]
-pub(crate) struct LastLookup(RefCell<Option<(Arc<Live>, Tick)>>);
+/// A connection's last lookup of its caller.
+pub(crate) struct CallerLookup {
+    /// The called function; `None` if the result holds for all. An ingress controller calls many
+    /// over one connection, and a lookup takes locks.
+    target: Option<Arc<Live>>,
+    expires_at: Tick,
+}
+
+impl CallerLookup {
+    fn covers(&self, target: &Function, now: Tick) -> bool {
+        let is_for_target = |live| Arc::ptr_eq(live, &target.live);
+        now < self.expires_at && self.target.as_ref().is_none_or(is_for_target)
+    }
+}
 
 /// Records a call that is not sampled, so that the callers of a busy function cannot hide a Job. A
 /// connection looks its caller up once in each [`RENEWAL_INTERVAL`].
 #[inline]
-pub(super) fn record_if_due(connection: &Connection, target: &Function, now: Tick) {
-    let mut last_lookup = connection.last_caller_lookup.0.borrow_mut();
-    if let Some((live, due_at)) = &*last_lookup
-        && Arc::ptr_eq(live, &target.live)
-        && now < *due_at
-    {
-        return;
+pub(crate) fn record_if_due(connection: &Connection, target: &Function, now: Tick) {
+    let mut last = connection.last_caller_lookup.borrow_mut();
+    if !last.as_ref().is_some_and(|last| last.covers(target, now)) {
+        *last = Some(look_up_and_record(connection, target, now));
     }
-
-    *last_lookup = Some((Arc::clone(&target.live), now + RENEWAL_INTERVAL));
-    record_unless_recent(connection, target, now);
 }
 
-/// Spares the peers a message for each connection of a caller that reuses none.
 #[cold]
-fn record_unless_recent(connection: &Connection, target: &Function, now: Tick) {
-    let CallerKind::Workload(caller) = identify(connection, target) else {
-        return;
-    };
-    let recorded_at = target.live.recent_callers.last_call(&caller);
-    if recorded_at.is_none_or(|at| at.until(now) >= RENEWAL_INTERVAL) {
-        publish(connection, &caller, target);
+fn look_up_and_record(connection: &Connection, target: &Function, now: Tick) -> CallerLookup {
+    let kind = identify(connection, target);
+
+    // This spares the peers a message for each connection of a caller that reuses none.
+    if let CallerKind::Workload(caller) = &kind {
+        let recorded_at = target.live.recent_callers.last_call(caller);
+        if recorded_at.is_none_or(|at| at.until(now) >= RENEWAL_INTERVAL) {
+            publish(connection, caller, target);
+        }
+    }
+
+    CallerLookup {
+        target: match kind {
+            CallerKind::Workload(_) | CallerKind::Member => Some(Arc::clone(&target.live)),
+            CallerKind::Unidentified | CallerKind::Visitor => None,
+        },
+        expires_at: now + RENEWAL_INTERVAL,
     }
 }
 
@@ -102,7 +117,10 @@ pub(super) async fn keep_recording(connection: &Connection, target: &Function) -
 /// Returns whether `target` awaits a visitor's click, and the scaler may start it for this caller.
 pub(super) fn may_need_no_click(connection: &Connection, target: &Function) -> bool {
     target.live.decision().awaits_click()
-        && !matches!(identify(connection, target), CallerKind::Other)
+        && matches!(
+            identify(connection, target),
+            CallerKind::Workload(_) | CallerKind::Unidentified
+        )
 }
 
 /// Like [`may_need_no_click`], but false for a caller that is not identified yet.
@@ -121,14 +139,15 @@ fn identify(connection: &Connection, target: &Function) -> CallerKind {
         (Some(PeerPod { job: Some(job), .. }), _) => return CallerKind::Workload(job),
         (Some(PeerPod { workload, .. }), _) | (None, Caller::Pod { workload, .. }) => workload,
         (None, _) if may_be_new_pod => return CallerKind::Unidentified,
-        (None, _) => return CallerKind::Other,
+        (None, _) => return CallerKind::Visitor,
     };
 
     match gateway.registry.view().function(&workload) {
         Some(caller) if caller.id != target.id && !caller.shares_group_with(target) => {
             CallerKind::Workload(workload)
         }
-        _ => CallerKind::Other,
+        Some(_) => CallerKind::Member,
+        None => CallerKind::Visitor,
     }
 }
 

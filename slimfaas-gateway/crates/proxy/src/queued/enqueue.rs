@@ -299,8 +299,10 @@ fn prepare<'a>(
 
     // The function starts while the call is being stored, unless the call is delayed.
     if option_headers.delay.is_none() {
-        outcome.record_activity(&function);
-        if !function.is_awake() {
+        let at = outcome.record_activity(&function);
+        if function.is_awake() {
+            recent_caller::record_if_due(&outcome.connection, &function, at);
+        } else {
             recent_caller::record(&outcome.connection, &function);
         }
     }

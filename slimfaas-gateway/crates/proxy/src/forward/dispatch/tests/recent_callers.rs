@@ -14,13 +14,14 @@ fn job() -> FunctionId {
     FunctionId::new("shop", "migrate")
 }
 
-/// Takes every caller for the pod of one Job.
+/// Takes every caller for one pod.
 #[derive(Default)]
-struct JobPod {
+struct OnePod {
+    job: Option<FunctionId>,
     lookups: AtomicU32,
 }
 
-impl CallerIndex for JobPod {
+impl CallerIndex for OnePod {
     fn identify(&self, _: SocketAddr, _: SocketAddr) -> BoxFuture<'_, Caller> {
         Box::pin(std::future::ready(Caller::Job { job: job() }))
     }
@@ -29,7 +30,7 @@ impl CallerIndex for JobPod {
         self.lookups.fetch_add(1, Ordering::Relaxed);
         Some(PeerPod {
             workload: job(),
-            job: Some(job()),
+            job: self.job.clone(),
             trust: Trust::Trusted,
             is_ingress: false,
         })
@@ -41,9 +42,12 @@ async fn an_unsampled_call_of_a_job_is_recorded_once_in_each_interval() {
     let registry = Registry::new("shop");
     let targets = ["orders", "ledger"]
         .map(|name| put_named(&registry, name, FunctionSpec::default(), &["pod"], 1));
-    let callers = Arc::new(JobPod::default());
+    let callers = Arc::new(OnePod {
+        job: Some(job()),
+        ..OnePod::default()
+    });
     let gateway = Gateway {
-        callers: Arc::<JobPod>::clone(&callers),
+        callers: Arc::<OnePod>::clone(&callers),
         ..gateway(&registry)
     };
     let (_trigger, drain) = drain::channel();
@@ -61,4 +65,25 @@ async fn an_unsampled_call_of_a_job_is_recorded_once_in_each_interval() {
         assert_eq!(callers.lookups.load(Ordering::Relaxed), 1);
         tokio::time::advance(RENEWAL_INTERVAL).await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_visitor_is_looked_up_once_for_all_functions() {
+    let registry = Registry::new("shop");
+    let targets = ["orders", "ledger"]
+        .map(|name| put_named(&registry, name, FunctionSpec::default(), &["pod"], 1));
+    let callers = Arc::new(OnePod::default());
+    let gateway = Gateway {
+        callers: Arc::<OnePod>::clone(&callers),
+        ..gateway(&registry)
+    };
+    let (_trigger, drain) = drain::channel();
+    let connection = connect(gateway, drain).await;
+    callers.lookups.store(0, Ordering::Relaxed);
+
+    for target in targets.iter().cycle().take(100) {
+        record_if_due(&connection, target, Tick::of(clock::now()));
+    }
+
+    assert_eq!(callers.lookups.load(Ordering::Relaxed), 1);
 }

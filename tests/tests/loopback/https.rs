@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
+use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
 use rustls::ServerConfig;
 use rustls::pki_types::PrivateKeyDer;
 use serde_json::json;
@@ -27,15 +28,20 @@ struct TlsServers {
 
 impl TlsServers {
     fn new() -> Result<Self> {
-        let certified = rcgen::generate_simple_self_signed(["localhost".to_owned()])?;
+        Self::with(&CertificateParams::new(["localhost".to_owned()])?)
+    }
+
+    fn with(parameters: &CertificateParams) -> Result<Self> {
+        let key = KeyPair::generate()?;
+        let certificate = parameters.self_signed(&key)?;
         let scratch = Scratch::new("https")?;
-        std::fs::write(scratch.path().join("ca.pem"), certified.cert.pem())?;
-        let key = PrivateKeyDer::Pkcs8(certified.signing_key.serialize_der().into());
+        std::fs::write(scratch.path().join("ca.pem"), certificate.pem())?;
+        let key = PrivateKeyDer::Pkcs8(key.serialize_der().into());
         let mut config =
             ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
                 .with_safe_default_protocol_versions()?
                 .with_no_client_auth()
-                .with_single_cert(vec![certified.cert.der().clone()], key)?;
+                .with_single_cert(vec![certificate.der().clone()], key)?;
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         Ok(Self {
             acceptor: TlsAcceptor::from(Arc::new(config)),
@@ -189,6 +195,38 @@ fn rejects_unverified_certificates_unless_they_are_allowed() -> Result<()> {
         "{}",
         lenient.log()
     );
+    Ok(())
+}
+
+/// `openssl req -x509` marks its certificates as CAs.
+#[test]
+fn a_trusted_ca_certificate_may_be_that_of_the_server() -> Result<()> {
+    let backend = Backend::start(|_| ok("x"))?;
+    let mut parameters = CertificateParams::new(["localhost".to_owned()])?;
+    parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    let valid = TlsServers::with(&parameters)?;
+    let untrusted = TlsServers::with(&parameters)?;
+    parameters.not_after = rcgen::date_time_ymd(2020, 1, 1);
+    let expired = TlsServers::with(&parameters)?;
+
+    for (trusted, server, host, expected) in [
+        (&valid, &valid, "localhost", None),
+        (&valid, &valid, "127.0.0.1", Some("not valid for name")),
+        (&valid, &untrusted, "localhost", Some("CaUsedAsEndEntity")),
+        (&expired, &expired, "localhost", Some("expired")),
+    ] {
+        let url = server.url_of(backend.address)?.replace("localhost", host);
+        let gateway = trusted.gateway().function("f", &url, &json!({})).start()?;
+
+        let status = gateway.get("/function/f/")?.status;
+        match expected {
+            None => assert_eq!(status, 200, "{}", gateway.log()),
+            Some(failure) => {
+                assert_eq!(status, 503, "{failure}");
+                gateway.wait_for_log(failure)?;
+            }
+        }
+    }
     Ok(())
 }
 

@@ -4,14 +4,20 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use hyper_rustls::{ConfigBuilderExt as _, HttpsConnector};
+use hyper_rustls::HttpsConnector;
 use hyper_util::client::legacy::connect::HttpConnector;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
+use rustls::client::{WebPkiServerVerifier, verify_server_name};
+use rustls::crypto::{
+    CryptoProvider, WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature,
+};
 use rustls::pki_types::pem::{self, PemObject as _};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::server::ParsedCertificate;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
+use rustls::{
+    CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
+};
 use slimfaas_model::spec::UpstreamProtocol;
 
 /// A connector for the clients of hyper-util and tonic.
@@ -102,14 +108,14 @@ pub(super) fn tls_config(
 ) -> Result<ClientConfig, TrustRootsError> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let algorithms = provider.signature_verification_algorithms;
-    let builder = ClientConfig::builder_with_provider(provider)
+    let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()
         .expect("the provider has the default versions");
 
     let builder = match roots {
         TrustRoots::System => builder
-            .with_native_roots()
-            .map_err(TrustRootsError::System)?,
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(SystemRoots::load(provider)?)),
         TrustRoots::File(file) => {
             let store = read_ca_file(file)
                 .map_err(|error| TrustRootsError::File(file.to_owned(), Box::new(error)))?;
@@ -140,6 +146,84 @@ fn read_ca_file(file: &Path) -> Result<RootCertStore, CaFileError> {
         return Err(CaFileError::Empty);
     }
     Ok(roots)
+}
+
+/// The verifier of [`TrustRoots::System`]. Like OpenSSL, it also accepts a server whose certificate
+/// is itself a trusted CA, as `openssl req -x509` creates it.
+#[derive(Debug)]
+struct SystemRoots {
+    certificates: Vec<CertificateDer<'static>>,
+    standard: Arc<WebPkiServerVerifier>,
+}
+
+impl SystemRoots {
+    fn load(provider: Arc<CryptoProvider>) -> Result<Self, TrustRootsError> {
+        let loaded = rustls_native_certs::load_native_certs();
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(loaded.certs.iter().cloned());
+
+        let builder = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider);
+        let standard = builder.build().map_err(|error| {
+            let message = format!("{error} (errors: {:?})", loaded.errors);
+            TrustRootsError::System(io::Error::other(message))
+        })?;
+        Ok(Self {
+            certificates: loaded.certs,
+            standard,
+        })
+    }
+}
+
+impl ServerCertVerifier for SystemRoots {
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        let result =
+            self.standard
+                .verify_server_cert(certificate, intermediates, name, ocsp_response, now);
+
+        // webpki checks the dates before it reports this error, and the name afterwards.
+        if let Err(rustls::Error::InvalidCertificate(CertificateError::Other(error))) = &result
+            && matches!(
+                error.0.downcast_ref(),
+                Some(webpki::Error::CaUsedAsEndEntity)
+            )
+            && self.certificates.contains(certificate)
+        {
+            verify_server_name(&ParsedCertificate::try_from(certificate)?, name)?;
+            return Ok(ServerCertVerified::assertion());
+        }
+        result
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.standard
+            .verify_tls12_signature(message, certificate, signature)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.standard
+            .verify_tls13_signature(message, certificate, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.standard.supported_verify_schemes()
+    }
 }
 
 /// The verifier of [`TrustRoots::Any`]. It only checks that the server has the key of its

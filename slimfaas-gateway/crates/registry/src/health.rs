@@ -25,6 +25,8 @@ const PENALTY_MAX: Duration = Duration::from_secs(30);
 #[derive(Debug, Default)]
 pub struct EndpointHealth {
     failures: AtomicU32,
+    /// Number of recent failures that no success has made up for, up to [`EJECTING_FAILURES`].
+    deficit: AtomicU32,
     /// Number of times that the penalty has doubled since the ejection.
     doublings: AtomicU32,
     /// Another endpoint has succeeded during the present penalty.
@@ -67,6 +69,10 @@ impl EndpointHealth {
 
     /// Records a failed call. Returns whether it has ejected the endpoint.
     pub fn record_failure(&self) -> bool {
+        let deficit = self.deficit.load(Ordering::Relaxed);
+        self.deficit
+            .store(EJECTING_FAILURES.min(deficit + 1), Ordering::Relaxed);
+
         let earlier_failures = self.failures.fetch_add(1, Ordering::Relaxed);
         let ejects = earlier_failures == EJECTING_FAILURES - 1;
         if ejects {
@@ -78,10 +84,18 @@ impl EndpointHealth {
     /// Records a successful call, which ends this endpoint's ejection and confirms those in `pool`.
     pub fn record_success<'a>(&self, pool: impl Iterator<Item = &'a Self>) {
         self.reset();
+        if let Some(deficit) = self.deficit.load(Ordering::Relaxed).checked_sub(1) {
+            self.deficit.store(deficit, Ordering::Relaxed);
+        }
 
         for ejected in pool.filter(|other| other.is_ejected()) {
             ejected.is_outlier.store(true, Ordering::Relaxed);
         }
+    }
+
+    /// Returns whether the endpoint has recently failed more calls than it has served.
+    fn mostly_fails(&self) -> bool {
+        self.deficit.load(Ordering::Relaxed) >= EJECTING_FAILURES
     }
 
     fn reset(&self) {
@@ -100,7 +114,7 @@ impl EndpointHealth {
     }
 }
 
-/// Ends all ejections if most of a `pool` is ejected, unless the rest serves without a failure.
+/// Ends all ejections if most of a `pool` is ejected, unless the rest serves most of its calls.
 ///
 /// Calls that fail everywhere say nothing about a replica. Without this, a caller could use bad
 /// requests to move all traffic to one of them.
@@ -113,7 +127,7 @@ pub fn limit_ejections<'a>(pool: impl Iterator<Item = &'a EndpointHealth> + Clon
             ejected += 1;
         } else {
             remaining += 1;
-            is_rest_failing |= health.failures() > 0;
+            is_rest_failing |= health.mostly_fails();
         }
     }
 
@@ -121,6 +135,7 @@ pub fn limit_ejections<'a>(pool: impl Iterator<Item = &'a EndpointHealth> + Clon
     if ejected > remaining && fails_everywhere {
         for health in pool {
             health.reset();
+            health.deficit.store(0, Ordering::Relaxed);
         }
     }
 }

@@ -148,7 +148,7 @@ async fn all_replicas_serve_at_once_after_a_common_outage() {
 
 #[tokio::test(start_paused = true)]
 async fn bad_requests_do_not_move_the_good_ones_to_one_replica() {
-    for (bad, period) in [(2, 3), (5, 6), (9, 10), (14, 20), (30, 31)] {
+    for (bad, period) in [(1, 3), (1, 2), (2, 3), (5, 6), (9, 10), (14, 20), (30, 31)] {
         let script = |_: &str, call| {
             if call % period < bad {
                 Behaviour::Fails
@@ -163,5 +163,24 @@ async fn bad_requests_do_not_move_the_good_ones_to_one_replica() {
             let share = served.share(pod, 0..240);
             assert!(share <= 60, "{pod} has {share} % with {bad} of {period}");
         }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn occasional_errors_of_the_only_working_replica_end_no_ejection() {
+    const PERIOD: u32 = 10;
+    let script = |pod: &str, call| {
+        if pod != "a" || call % PERIOD == PERIOD - 1 {
+            Behaviour::Fails
+        } else {
+            Behaviour::Works
+        }
+    };
+
+    for pods in [&PODS[..], &["a", "b", "c", "d", "e"]] {
+        let failures = load(pods, 1, script).await.failures();
+
+        let bad_requests = (240 * CALLS_PER_SECOND / PERIOD) as usize;
+        assert!(failures <= bad_requests + 20 * pods.len(), "{failures}");
     }
 }

@@ -12,7 +12,7 @@ use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use serde_json::json;
 use slimfaas_tests::backend::Backend;
-use slimfaas_tests::gateway::{Fixed, Gateway};
+use slimfaas_tests::gateway::{Fixed, Gateway, start_example};
 use slimfaas_tests::http1::{Answer, Connection, header, status_of};
 use slimfaas_tests::wait::eventually;
 
@@ -422,5 +422,33 @@ fn streams_with_long_pauses_live_on() -> Result<()> {
     assert_eq!(over_http1, both);
     chat.send("still here")?;
     assert_eq!(chat.bytes(10)?, b"still here");
+    Ok(())
+}
+
+/// The calls of all clients share the flow-control window of a connection to the function.
+#[test]
+fn unread_responses_do_not_stall_other_calls_of_an_http2_function() -> Result<()> {
+    const BYTES: usize = 4 << 20;
+    let (function, _scratch) = start_example("f")?;
+    let url = format!("http://{}", function.address);
+    let gateway = Fixed::new()
+        .function("f", url, &json!({"SlimFaas/AppProtocol": "h2c"}))
+        .set("SlimFaas__TrafficThreads", 1)
+        .set("SlimFaas__Limits__ResponseBytesPerSecond", 0)
+        .start()?;
+    let target = format!("/function/f/download?bytes={BYTES}");
+
+    let runtime = super::responses::runtime()?;
+    let _unread = runtime.block_on(async {
+        let mut attacker = http2::<Full<Bytes>>(ATTACKER, gateway.address, 1).await?;
+        let mut responses = Vec::new();
+        for _ in 0..80 {
+            let download = Request::get(format!("http://h{target}")).body(Full::default())?;
+            responses.push(tokio::time::timeout(TIMEOUT, attacker.send_request(download)).await??);
+        }
+        anyhow::Ok((attacker, responses))
+    })?;
+
+    assert_eq!(request(CLIENT, &gateway, &target)?.body.len(), BYTES);
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! HTTP/2 over TLS or with prior knowledge (gRPC): one connection per core and endpoint, shared by
-//! its requests.
+//! HTTP/2 over TLS or with prior knowledge (gRPC): the requests of a core to an endpoint share as few
+//! connections as flow control allows.
 
 use std::mem;
 use std::rc::Rc;
@@ -19,7 +19,11 @@ use crate::wire::h2_limits::LimitedHttp2;
 /// Flow-control windows in bytes. A stream's window is what a client that stops reading leaves in
 /// memory, so it must fit the budget of a connection. Adaptive windows would grow to 16 MiB.
 const STREAM_WINDOW: u32 = 64 << 10;
-const CONNECTION_WINDOW: u32 = 32 * STREAM_WINDOW;
+const CONNECTION_WINDOW: u32 = STREAMS_MAX * STREAM_WINDOW;
+
+/// Concurrent requests on one connection. With more, unread responses could take its whole window.
+/// A larger window would also let a function buffer more small frames in the gateway.
+const STREAMS_MAX: u32 = 32;
 
 /// Bytes of a request body that are buffered for a function that does not read, besides the last
 /// piece.
@@ -42,7 +46,26 @@ where
     }
 }
 
-async fn open(pool: &Rc<Pool>, endpoint: &Endpoint) -> Option<SendRequest<RequestBody>> {
+/// A handle of a connection. The pool has one, and each request counts in `handles` until its
+/// response ends.
+#[derive(Clone)]
+pub(super) struct H2Connection {
+    sender: SendRequest<RequestBody>,
+    handles: Rc<()>,
+}
+
+impl H2Connection {
+    pub(super) fn is_closed(&self) -> bool {
+        self.sender.is_closed()
+    }
+
+    /// Returns whether the pool may give this connection to another request.
+    pub(super) fn has_room(&self) -> bool {
+        Rc::strong_count(&self.handles) <= STREAMS_MAX as usize
+    }
+}
+
+async fn open(pool: &Rc<Pool>, endpoint: &Endpoint) -> Option<H2Connection> {
     let stream = Box::pin(pool.connect(endpoint)).await.ok()?;
     let (sender, driver) = http2::Builder::new(LocalExecutor)
         .timer(TokioTimer::new())
@@ -54,8 +77,12 @@ async fn open(pool: &Rc<Pool>, endpoint: &Endpoint) -> Option<SendRequest<Reques
         .ok()?;
 
     hyper::rt::Executor::execute(&LocalExecutor, driver);
-    pool.put_shared(endpoint, sender.clone());
-    Some(sender)
+    let connection = H2Connection {
+        sender,
+        handles: Rc::default(),
+    };
+    pool.put_shared(endpoint, connection.clone());
+    Some(connection)
 }
 
 /// Sends a request that [`make_target_absolute`] has prepared. If it stays unsent, `head` and
@@ -66,8 +93,8 @@ pub(super) async fn send(
     head: &mut request::Parts,
     body: &mut RequestBody,
 ) -> Result<(Response<()>, FunctionBody), ForwardFailure> {
-    if let Some(sender) = pool.share(endpoint.id) {
-        match send_on(sender, head, body).await {
+    if let Some(connection) = pool.share(endpoint.id) {
+        match send_on(connection, head, body).await {
             // The shared connection has just closed.
             Err(ForwardFailure::Unsent(())) => {}
             sent => return sent,
@@ -75,13 +102,13 @@ pub(super) async fn send(
     }
 
     match open(pool, endpoint).await {
-        Some(sender) => send_on(sender, head, body).await,
+        Some(connection) => send_on(connection, head, body).await,
         None => Err(ForwardFailure::Unsent(())),
     }
 }
 
 async fn send_on(
-    mut sender: SendRequest<RequestBody>,
+    mut connection: H2Connection,
     head: &mut request::Parts,
     body: &mut RequestBody,
 ) -> Result<(Response<()>, FunctionBody), ForwardFailure> {
@@ -90,12 +117,12 @@ async fn send_on(
     let (placeholder, ()) = Request::new(()).into_parts();
     let request = Request::from_parts(mem::replace(head, placeholder), mem::take(body));
 
-    let mut error = match sender.try_send_request(request).await {
+    let mut error = match connection.sender.try_send_request(request).await {
         Ok(response) => {
             let (mut head, incoming) = response.into_parts();
             // A client of HTTP/1.1 must get that version.
             head.version = Version::HTTP_11;
-            let body = FunctionBody::http2(incoming, note);
+            let body = FunctionBody::http2(incoming, note, connection.handles);
             return Ok((Response::from_parts(head, ()), body));
         }
         Err(error) => error,

@@ -6,15 +6,14 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hyper::client::conn::http2::SendRequest;
 use slimfaas_platform::clock::{self, Instant, Tick};
 use slimfaas_platform::net::upstream::{UpstreamConnectError, UpstreamConnector, UpstreamStream};
 use slimfaas_registry::UrlFailure;
 use slimfaas_registry::view::Endpoint;
 
 use super::h1_connection::H1Connection;
+use super::h2::H2Connection;
 use crate::client::admission::{Admission, SMALL_HEAD_BYTES};
-use crate::client::request_body::RequestBody;
 
 /// Limits of a pool and of its connections.
 #[derive(Clone, Copy, Debug)]
@@ -47,7 +46,7 @@ pub(crate) struct Pool {
     h1: RefCell<BTreeMap<u64, Vec<IdleConnection>>>,
     /// Connections in `h1`.
     idle: Cell<usize>,
-    h2: RefCell<BTreeMap<u64, SharedConnection>>,
+    h2: RefCell<BTreeMap<u64, Vec<SharedConnection>>>,
     sweeping: Cell<bool>,
 }
 
@@ -87,9 +86,15 @@ impl BusyConnection {
 
 /// An HTTP/2 connection closes after its last stream once all its senders are dropped.
 struct SharedConnection {
-    sender: SendRequest<RequestBody>,
+    connection: H2Connection,
     used: Instant,
     expires: Option<Instant>,
+}
+
+impl SharedConnection {
+    fn is_usable(&self, now: Instant) -> bool {
+        !self.connection.is_closed() && self.expires.is_none_or(|expires| now < expires)
+    }
 }
 
 impl Pool {
@@ -179,31 +184,36 @@ impl Pool {
         self.start_sweeping();
     }
 
-    /// A sender of the endpoint's HTTP/2 connection, if that is open.
-    pub(super) fn share(&self, endpoint: u64) -> Option<SendRequest<RequestBody>> {
-        let mut shared = self.h2.borrow_mut();
-        let connection = shared
-            .get_mut(&endpoint)
-            .filter(|shared| !shared.sender.is_closed())?;
+    /// Returns the endpoint's oldest HTTP/2 connection that has room, so that the others become idle.
+    pub(super) fn share(&self, endpoint: u64) -> Option<H2Connection> {
+        let now = clock::now();
+        let mut all = self.h2.borrow_mut();
+        let kept = all.get_mut(&endpoint)?;
+        kept.retain(|shared| shared.is_usable(now));
 
-        connection.used = clock::now();
-        match connection.expires {
-            Some(expires) if connection.used >= expires => None,
-            _ => Some(connection.sender.clone()),
-        }
+        let shared = kept
+            .iter_mut()
+            .find(|shared| shared.connection.has_room())?;
+        shared.used = now;
+        Some(shared.connection.clone())
     }
 
-    pub(super) fn put_shared(
-        self: &Rc<Self>,
-        endpoint: &Endpoint,
-        sender: SendRequest<RequestBody>,
-    ) {
-        let connection = SharedConnection {
-            sender,
+    /// Keeps a new HTTP/2 connection, unless a concurrent request has opened one that has room.
+    pub(super) fn put_shared(self: &Rc<Self>, endpoint: &Endpoint, connection: H2Connection) {
+        if self.share(endpoint.id).is_some() {
+            return;
+        }
+
+        let shared = SharedConnection {
+            connection,
             used: clock::now(),
             expires: expiry(endpoint),
         };
-        self.h2.borrow_mut().insert(endpoint.id, connection);
+        self.h2
+            .borrow_mut()
+            .entry(endpoint.id)
+            .or_default()
+            .push(shared);
         self.start_sweeping();
     }
 
@@ -251,8 +261,11 @@ impl Pool {
 
         let timeout = SHARED_IDLE_TIMEOUTS * self.limits.idle_timeout;
         let mut shared = self.h2.borrow_mut();
-        shared.retain(|_, shared| {
-            !shared.sender.is_closed() && now.duration_since(shared.used) < timeout
+        shared.retain(|_, kept| {
+            kept.retain(|shared| {
+                shared.is_usable(now) && now.duration_since(shared.used) < timeout
+            });
+            !kept.is_empty()
         });
 
         !idle.is_empty() || !shared.is_empty()

@@ -2,6 +2,7 @@
 
 use std::future::poll_fn;
 use std::pin::Pin;
+use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -115,6 +116,8 @@ pub(crate) struct FunctionBody {
     note: UploadNote,
     /// The HTTP/1.1 connection; `None` for HTTP/2, whose connections are shared.
     connection: Option<BusyConnection>,
+    /// Counts the response among those of its HTTP/2 connection.
+    _stream: Option<Rc<()>>,
     /// The trailers have arrived, which end a body.
     has_trailers: bool,
 }
@@ -122,16 +125,20 @@ pub(crate) struct FunctionBody {
 impl FunctionBody {
     pub(super) fn http1(incoming: Incoming, note: UploadNote, connection: BusyConnection) -> Self {
         Self {
+            incoming,
+            note,
             connection: Some(connection),
-            ..Self::http2(incoming, note)
+            _stream: None,
+            has_trailers: false,
         }
     }
 
-    pub(super) fn http2(incoming: Incoming, note: UploadNote) -> Self {
+    pub(super) fn http2(incoming: Incoming, note: UploadNote, stream: Rc<()>) -> Self {
         Self {
             incoming,
             note,
             connection: None,
+            _stream: Some(stream),
             has_trailers: false,
         }
     }

@@ -2,6 +2,9 @@
 //! served, also by the same function or job.
 
 use anyhow::{Context, Result, bail};
+use bytes::Bytes;
+use http::Request;
+use http_body_util::Full;
 use serde_json::{Value, json};
 use slimfaas_tests::backend::{Backend, Latch, ok};
 use slimfaas_tests::gateway::{Fixed, Gateway};
@@ -9,6 +12,7 @@ use slimfaas_tests::http1::{Answer, Connection, status_of};
 use slimfaas_tests::process::Scratch;
 use slimfaas_tests::wait::wait_until;
 
+use super::connections::http2;
 use super::proxied::{
     ATTACKER, HONEST, PROXY, ProxiedClient, TIMEOUT, close_answered, created_id, location,
 };
@@ -214,6 +218,35 @@ fn requests_of_the_largest_client_are_evicted_for_many_small_ones() -> Result<()
 
     for mut call in calls {
         assert_eq!(call.answer()?.status, 200);
+    }
+    Ok(())
+}
+
+#[test]
+fn requests_of_the_largest_client_are_evicted_from_a_shared_http2_connection() -> Result<()> {
+    let functions = Functions::with_few_connections()?;
+    let runtime = super::responses::runtime()?;
+    let connecting = http2::<Full<Bytes>>(PROXY.parse()?, functions.gateway.address, 1 << 16);
+    let mut proxy = runtime.block_on(connecting)?;
+    let mut send = |client: &str, path: &str| {
+        let request = Request::get(format!("http://h{path}")).header("x-forwarded-for", client);
+        anyhow::Ok(runtime.spawn(proxy.send_request(request.body(Full::default())?)))
+    };
+
+    // The round trips pace the requests.
+    for _ in 0..CONNECTIONS {
+        send(ATTACKER, "/function/f/hang")?;
+        runtime.block_on(send(HONEST, "/health")?)??;
+    }
+    let mut calls = Vec::new();
+    for host in 0..CONNECTIONS / 2 {
+        calls.push(send(&format!("192.0.2.{host}"), "/function/f/gated")?);
+        runtime.block_on(send(HONEST, "/health")?)??;
+    }
+    functions.gate.open();
+
+    for call in calls {
+        assert_eq!(runtime.block_on(call)??.status(), 200);
     }
     Ok(())
 }

@@ -239,8 +239,8 @@ impl BudgetHolder {
 }
 
 impl RequestConnection for BudgetHolder {
-    fn is_shared(&self) -> bool {
-        matches!(&self.kind, HolderKind::Connection(activity) if activity.is_shared())
+    fn can_evict(&self) -> bool {
+        !matches!(&self.kind, HolderKind::Connection(activity) if activity.is_shared())
     }
 
     fn close(&self) {

@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::net::client::{ClientId, Tenant};
 use slimfaas_model::share::{Headroom, Share, Tally};
+use tokio::task::AbortHandle;
 
 use crate::rejection::ConnectionLimit;
 
@@ -78,13 +79,24 @@ struct RequestCounts {
     next_number: u64,
 }
 
-/// A connection that can be closed to evict its request.
+/// An HTTP/1 connection or an HTTP/2 stream, which can be closed to evict its request.
 pub(crate) trait RequestConnection: Send + Sync {
-    /// Returns whether it has several requests in progress.
-    fn is_shared(&self) -> bool;
+    /// Returns whether closing it would end that request, and no other.
+    fn can_evict(&self) -> bool;
 
     /// Closes it, which aborts its requests.
     fn close(&self);
+}
+
+/// The task of an HTTP/2 stream.
+impl RequestConnection for AbortHandle {
+    fn can_evict(&self) -> bool {
+        !self.is_finished()
+    }
+
+    fn close(&self) {
+        self.abort();
+    }
 }
 
 /// The connection to close in order to evict a request. It is `None` if the client is the peer,
@@ -101,9 +113,7 @@ impl HeldRequest {
     /// Returns the connection to close in order to free room in the share of `tenant`.
     fn connection_to_evict(&self, tenant: Option<Tenant>) -> Option<Arc<dyn RequestConnection>> {
         let connection = self.connection.as_ref()?;
-
-        // A shared HTTP/2 connection may have the requests of other clients.
-        if self.tenant != tenant || connection.is_shared() {
+        if self.tenant != tenant || !connection.can_evict() {
             return None;
         }
         Some(Arc::clone(connection))

@@ -70,6 +70,15 @@ impl Streams {
         all.push(Rc::downgrade(stream));
     }
 
+    /// Returns the task of the request that calls this, unless it is one of HTTP/1.
+    pub(crate) fn current_task(&self) -> Option<AbortHandle> {
+        let current = tokio::task::try_id()?;
+        let all = self.0.borrow();
+        let newest_first = all.iter().rev().filter_map(Weak::upgrade);
+        let mut tasks = newest_first.filter_map(|stream| stream.task());
+        tasks.find(|task| task.id() == current)
+    }
+
     /// Aborts requests whose responses are read too slowly, and returns their number.
     pub(crate) fn end_too_slow(&self, now: Tick, rate: ResponseRate) -> u64 {
         let mut aborted = 0;

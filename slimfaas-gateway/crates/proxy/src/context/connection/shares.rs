@@ -123,10 +123,12 @@ impl Connection {
         };
 
         let is_proxied = address != self.peer.ip();
-        let evictable: Evictable = if is_proxied {
-            Some(Arc::<BudgetHolder>::clone(self.admitted.holding()))
-        } else {
+        let evictable: Evictable = if !is_proxied {
             None
+        } else if let Some(stream) = self.streams.current_task() {
+            Some(Arc::new(stream))
+        } else {
+            Some(Arc::<BudgetHolder>::clone(self.admitted.holding()))
         };
         let requests = admission.shares();
         let (counted, others) = requests.count(tenant, client, destination, evictable);

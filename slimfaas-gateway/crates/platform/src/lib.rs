@@ -4,7 +4,8 @@
 //! Read the modules in the order of a process's life: [`resources`] reads its limits, [`workers`]
 //! supervises its tasks, [`readiness`] admits traffic, and [`signal`] and [`drain`] shut it down.
 //! [`clock`] and [`net`] provide time and sockets throughout, and every crate declares its metrics
-//! with [`metrics`]. [`directory`] creates private directories.
+//! with [`metrics`]. [`directory`] creates private directories, and [`shared_permits`] divides a
+//! concurrency limit among namespaces.
 #![deny(missing_docs, clippy::missing_errors_doc)]
 
 pub mod clock;
@@ -16,5 +17,6 @@ pub mod net;
 pub mod readiness;
 #[cfg(target_os = "linux")]
 pub mod resources;
+pub mod shared_permits;
 pub mod signal;
 pub mod workers;

@@ -338,6 +338,7 @@ impl Scraper {
                 running.next().await;
             }
             running.push(async move {
+                // The wait for the permit does not count towards `timeout`.
                 let _permit = share.namespace_requests.acquire().await;
                 let bytes_max = share.sample_bytes / concurrency;
                 self.scrape(target, memory, bytes_max, timeout).await;
@@ -355,9 +356,6 @@ impl Scraper {
         timeout: Duration,
     ) {
         let ScrapeTarget { origin, url } = target;
-        // The permit limits concurrent scrapes. The wait for it does not count towards `timeout`.
-        let _permit = self.budget.requests.acquire().await;
-
         let metric_names = memory.lock().metrics(origin.source());
         let parser = ScrapeParser::with_limit(&metric_names, bytes_max);
         let fetch = self.client.fetch(&url, origin, parser, &self.budget);

@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::net::client::{Payer, Tenant};
 use slimfaas_model::share::{Share, Tally};
+use slimfaas_platform::shared_permits::{PermitHolder, SharedPermits};
 use slimfaas_registry::deliveries::{BACKLOG_MAX, CONCURRENCY_MAX};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -150,15 +151,14 @@ impl Backlog {
 #[derive(Clone)]
 pub(super) struct EventBacklogs(Arc<Mutex<AllBacklogs>>);
 
-#[derive(Default)]
 struct AllBacklogs {
     by_subscriber: HashMap<BacklogOwner, Backlog>,
     /// Here an event counts once. A publisher has one share for all the namespaces that it calls.
     by_publisher: Tally<IpAddr, EventUsage>,
     by_tenant: Tally<Option<Tenant>, EventUsage>,
     /// The permits for the attempts of each namespace in `by_tenant`.
-    attempts: HashMap<Option<Tenant>, Arc<Semaphore>>,
-    attempts_per_tenant: usize,
+    attempts: HashMap<Option<Tenant>, Arc<PermitHolder>>,
+    all_attempts: Arc<SharedPermits>,
 }
 
 thread_local! {
@@ -169,8 +169,11 @@ impl EventBacklogs {
     /// Creates empty backlogs, whose events may have `attempts_max` attempts in flight together.
     pub(super) fn new(attempts_max: usize) -> Self {
         Self(Arc::new(Mutex::new(AllBacklogs {
-            attempts_per_tenant: room(attempts_max, 0),
-            ..AllBacklogs::default()
+            by_subscriber: HashMap::new(),
+            by_publisher: Tally::default(),
+            by_tenant: Tally::default(),
+            attempts: HashMap::new(),
+            all_attempts: SharedPermits::new(attempts_max),
         })))
     }
 
@@ -234,10 +237,10 @@ impl EventBacklogs {
 
         all.by_publisher.add(address, EventUsage::one(kib));
         all.by_tenant.add(tenant, EventUsage::one(kib));
-        let permits = all.attempts_per_tenant;
+        let permits = Arc::clone(&all.all_attempts);
         let attempts = all.attempts.entry(tenant);
         let event = Rc::new(CountedEvent {
-            attempts: Arc::clone(attempts.or_insert_with(|| Arc::new(Semaphore::new(permits)))),
+            attempts: Arc::clone(attempts.or_insert_with(|| Arc::new(permits.holder()))),
             backlogs: self.clone(),
             publisher,
             kib,
@@ -260,7 +263,7 @@ impl EventBacklogs {
 
 /// Keeps an event in the shares of its publisher and its namespace until it is dropped.
 struct CountedEvent {
-    attempts: Arc<Semaphore>,
+    attempts: Arc<PermitHolder>,
     backlogs: EventBacklogs,
     publisher: Payer,
     kib: usize,
@@ -288,7 +291,7 @@ pub(super) struct PendingEvent {
 
 impl PendingEvent {
     /// Returns the permits for the attempts of the event's namespace.
-    pub(super) fn tenant_attempts(&self) -> &Semaphore {
+    pub(super) fn tenant_attempts(&self) -> &PermitHolder {
         &self.event.attempts
     }
 
@@ -401,11 +404,19 @@ mod tests {
             .map_while(|number| publish("blog", number))
             .collect();
         assert_eq!(flood.len(), 80);
-        let _hanging = flood[0].tenant_attempts().try_acquire_many(80).unwrap();
-        assert!(flood[1].tenant_attempts().try_acquire().is_err());
+        let hanging: Vec<_> = (0..90)
+            .map_while(|_| flood[0].tenant_attempts().try_acquire())
+            .collect();
+        assert_eq!(hanging.len(), 80);
+        assert!(flood[1].tenant_attempts().try_acquire().is_none());
 
-        let other = publish("shop", 80).unwrap();
-        assert!(other.tenant_attempts().try_acquire().is_ok());
+        // A second namespace that hangs leaves room too.
+        let second = publish("shop", 80).unwrap();
+        let _hanging: Vec<_> = (0..90)
+            .map_while(|_| second.tenant_attempts().try_acquire())
+            .collect();
+        let third = publish("bank", 81).unwrap();
+        assert!(third.tenant_attempts().try_acquire().is_some());
     }
 
     #[test]

@@ -410,8 +410,8 @@ impl EndpointDelivery<'_> {
         }
     }
 
-    /// Makes one attempt, after acquiring the permits of the publisher, the target, the namespace
-    /// and the gateway, and a slot. These waits have no timeout, since the event was accepted, but
+    /// Makes one attempt, after acquiring the permits of the publisher, the target and the
+    /// namespace, and a slot. These waits have no timeout, since the event was accepted, but
     /// they end if the replica leaves.
     async fn attempt(&self, number: u32) -> EventAttempt {
         let acquire_permits = async {
@@ -421,13 +421,7 @@ impl EndpointDelivery<'_> {
                 .await;
             let target_permit = self.endpoint.deliveries.acquire().await;
             let tenant_permit = self.pending.tenant_attempts().acquire().await;
-            let gateway_permit = self.event.events.attempt_permits.acquire().await;
-            (
-                publisher_permit,
-                target_permit,
-                tenant_permit,
-                gateway_permit,
-            )
+            (publisher_permit, target_permit, tenant_permit)
         };
         let _permits = tokio::select! {
             biased; // most deliveries do not wait

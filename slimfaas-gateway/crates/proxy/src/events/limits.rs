@@ -58,8 +58,6 @@ pub struct Events {
     memory: Arc<Semaphore>,
     memory_kib: u32,
     pub(super) backlogs: EventBacklogs,
-    /// A permit for each attempt in flight.
-    pub(super) attempt_permits: Semaphore,
     /// A permit for each file that is being parsed.
     pub(super) parse_permits: Semaphore,
     pub(super) limits: EventLimits,
@@ -117,11 +115,10 @@ impl Events {
             spool,
             external,
             event_permits,
-            attempt_permits: Semaphore::new(limits.deliveries.min(Semaphore::MAX_PERMITS)),
             parse_permits: Semaphore::new(CONCURRENT_PARSES_MAX),
             memory: Arc::new(Semaphore::new(memory_kib as usize)),
             memory_kib,
-            backlogs: EventBacklogs::new(limits.deliveries.min(Semaphore::MAX_PERMITS)),
+            backlogs: EventBacklogs::new(limits.deliveries),
             limits,
         })
     }

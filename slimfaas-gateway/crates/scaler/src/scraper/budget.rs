@@ -6,9 +6,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use slimfaas_model::share::largest_share;
 use slimfaas_platform::clock::{self, Instant};
-use tokio::sync::Semaphore;
+use slimfaas_platform::shared_permits::{PermitHolder, SharedPermits};
 
 use crate::triggers::eval::WORK_MAX;
 use crate::triggers::samples::STORED_BYTES_MAX;
@@ -38,23 +37,23 @@ const BURST: Duration = Duration::from_millis(50);
 /// The resources of all triggers.
 pub(super) struct TriggerBudget {
     /// Permits for concurrent scrapes.
-    pub(super) requests: Semaphore,
+    requests: Arc<SharedPermits>,
     requests_max: usize,
     sample_bytes: usize,
-    namespaces: Mutex<BTreeMap<Arc<str>, Weak<Semaphore>>>,
+    namespaces: Mutex<BTreeMap<Arc<str>, Weak<PermitHolder>>>,
     /// The instant up to which work has been granted.
     busy_until: Mutex<Instant>,
 }
 
 /// Counts a function in the part of its namespace until it is dropped. It has the namespace's permits
 /// for concurrent scrapes, since each function may have one however small its part is.
-pub(super) struct TriggerMember(Arc<Semaphore>);
+pub(super) struct TriggerMember(Arc<PermitHolder>);
 
 /// The resources of one function for one round of scrapes and its evaluation.
 #[derive(Clone, Copy)]
 pub(super) struct TriggerShare<'a> {
     /// Permits for the concurrent scrapes of the function's namespace.
-    pub(super) namespace_requests: &'a Semaphore,
+    pub(super) namespace_requests: &'a PermitHolder,
     /// Bytes of stored samples. Responses in flight may take as much again.
     pub(super) sample_bytes: usize,
     /// Number of concurrent scrapes.
@@ -67,7 +66,7 @@ impl TriggerBudget {
     pub(super) fn new(sample_bytes: usize) -> Self {
         let requests_max = (sample_bytes / BYTES_PER_REQUEST).clamp(REQUESTS_MIN, REQUESTS_MAX);
         Self {
-            requests: Semaphore::new(requests_max),
+            requests: SharedPermits::new(requests_max),
             requests_max,
             sample_bytes: sample_bytes.min(SAMPLE_BYTES_MAX),
             namespaces: Mutex::default(),
@@ -82,8 +81,7 @@ impl TriggerBudget {
             return TriggerMember(requests);
         }
 
-        let permits = usize::try_from(largest_share(self.requests_max as u64));
-        let requests = Arc::new(Semaphore::new(permits.unwrap_or(self.requests_max)));
+        let requests = Arc::new(self.requests.holder());
         namespaces.insert(Arc::clone(namespace), Arc::downgrade(&requests));
         TriggerMember(requests)
     }
@@ -139,7 +137,10 @@ mod tests {
         assert_eq!(budget.share(&shop).sample_bytes, 512 << 10);
         let flooded = budget.share(&blog[0]);
         assert_eq!(flooded.sample_bytes, 1 << 10);
-        assert!(flooded.namespace_requests.available_permits() < budget.requests_max);
+        let hanging: Vec<_> =
+            std::iter::from_fn(|| flooded.namespace_requests.try_acquire()).collect();
+        assert!(hanging.len() < budget.requests_max);
+        drop(hanging);
 
         drop(blog);
         assert_eq!(budget.share(&shop).sample_bytes, 1 << 20);

@@ -1,0 +1,117 @@
+//! A semaphore whose permits are divided among namespaces by the rule of [`Share`].
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use parking_lot::Mutex;
+use slimfaas_model::share::Share;
+use tokio::sync::{Notify, Semaphore};
+
+/// The permits of all holders.
+pub struct SharedPermits {
+    limit: u64,
+    used: Mutex<u64>,
+    released: Notify,
+}
+
+impl SharedPermits {
+    /// Creates `limit` permits.
+    pub fn new(limit: usize) -> Arc<Self> {
+        Arc::new(Self {
+            limit: limit as u64,
+            used: Mutex::new(0),
+            released: Notify::new(),
+        })
+    }
+
+    /// Adds a holder, which has no permit yet.
+    pub fn holder(self: &Arc<Self>) -> PermitHolder {
+        PermitHolder {
+            permits: Arc::clone(self),
+            held: AtomicU64::new(0),
+            turn: Semaphore::new(1),
+        }
+    }
+}
+
+/// The access of one namespace to [`SharedPermits`].
+pub struct PermitHolder {
+    permits: Arc<SharedPermits>,
+    /// Changes only while `used` is locked.
+    held: AtomicU64,
+    /// Keeps the holder's waiters in order, so that a release wakes only the first.
+    turn: Semaphore,
+}
+
+impl PermitHolder {
+    /// Waits until the holder's share admits another permit.
+    pub async fn acquire(&self) -> HeldPermit<'_> {
+        let _turn = self.turn.acquire().await;
+        loop {
+            // Subscribe before the attempt, so that no release is missed.
+            let released = self.permits.released.notified();
+            if let Some(permit) = self.try_acquire() {
+                return permit;
+            }
+            released.await;
+        }
+    }
+
+    /// Takes a permit if the holder's share admits it now, even ahead of its waiters.
+    pub fn try_acquire(&self) -> Option<HeldPermit<'_>> {
+        let mut used = self.permits.used.lock();
+        let all = Share::new(self.permits.limit, *used);
+        if !all.of(self.held.load(Ordering::Relaxed)).admits(1) {
+            return None;
+        }
+
+        *used += 1;
+        self.held.fetch_add(1, Ordering::Relaxed);
+        Some(HeldPermit(self))
+    }
+}
+
+/// A permit, released when dropped.
+pub struct HeldPermit<'a>(&'a PermitHolder);
+
+impl Drop for HeldPermit<'_> {
+    fn drop(&mut self) {
+        let PermitHolder { permits, held, .. } = self.0;
+        let mut used = permits.used.lock();
+        *used -= 1;
+        held.fetch_sub(1, Ordering::Relaxed);
+        drop(used);
+
+        permits.released.notify_waiters();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+    use std::task::{Context, Waker};
+
+    use super::*;
+
+    fn take_all(holder: &PermitHolder) -> Vec<HeldPermit<'_>> {
+        std::iter::from_fn(|| holder.try_acquire()).collect()
+    }
+
+    #[test]
+    fn a_released_permit_passes_the_waiters_of_a_holder_that_exceeds_its_share() {
+        let permits = SharedPermits::new(90);
+        let holders = [(); 4].map(|()| permits.holder());
+        let mut held = holders.each_ref().map(take_all);
+        assert_eq!(held.each_ref().map(Vec::len), [80, 9, 1, 0]);
+
+        let context = &mut Context::from_waker(Waker::noop());
+        let mut large = pin!(holders[0].acquire());
+        let mut newcomer = pin!(holders[3].acquire());
+        assert!(large.as_mut().poll(context).is_pending());
+        assert!(newcomer.as_mut().poll(context).is_pending());
+
+        held[0].pop();
+        assert!(large.poll(context).is_pending());
+        assert!(newcomer.poll(context).is_ready());
+    }
+}

@@ -654,6 +654,75 @@ fn a_chain_of_calls_leads_through_a_function_that_is_awake_and_busy() -> Result<
     Ok(())
 }
 
+#[test]
+fn an_event_wakes_a_group_during_on_click_only_while_its_publisher_is_held() -> Result<()> {
+    for subscription in ["paid, SlimFaas/WakeOnEvent: 'true'", "'Stored:paid'"] {
+        let dir = Scratch::new("group-event")?;
+        let address = dir.path().join("address");
+        let answers = dir.path().join("answers");
+        let keep_publishing = format!(
+            "(while sleep 0.2; do curl --silent --include --data 1 \
+             http://$(cat {})/publish-event/paid/echo; done >{} &)",
+            address.display(),
+            answers.display()
+        );
+        let subscriber = format!(
+            "{} SlimFaas/SubscribeEvents: {subscription},",
+            always("OnClick")
+        );
+        let gateway = start(&[
+            function("front", &keep_publishing, ""),
+            member("web", &subscriber),
+        ])?;
+        std::fs::write(&address, gateway.address.to_string())?;
+
+        ensure!(call(&gateway, "front")? == 200);
+        wait_until("front has published", LIMIT, || {
+            Ok(std::fs::read_to_string(&answers)?.contains("HTTP/1.1 20"))
+        })?;
+        ensure!(status(&gateway, "web")?["NumberRequested"] == 0);
+
+        run(&gateway, "wake front --for 1h")?;
+        wait_for_replicas(&gateway, "web", 1)?;
+
+        run(&gateway, "wake front --for 1s --no-wait")?;
+        wait_for_replicas(&gateway, "web", 0)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn the_only_broadcast_of_a_job_is_delivered_during_on_click() -> Result<()> {
+    let dir = Scratch::new("group-job")?;
+    let address = dir.path().join("address");
+    let report = dir.path().join("report");
+    let subscriber = format!(
+        "{} SlimFaas/SubscribeEvents: paid, SlimFaas/WakeOnEvent: 'true',",
+        always("OnClick")
+    );
+    let job = format!(
+        r#"jobs:
+  import:
+    command: [sh, -c, 'curl --silent --header "Prefer: return=representation" --data 1 http://$(cat {})/publish-event/paid/echo >{}']
+    annotations: {{ SlimFaas/Job: "true", SlimFaas/DefaultVisibility: Public }}
+"#,
+        address.display(),
+        report.display()
+    );
+    let gateway = start(&[member("web", &subscriber), job])?;
+    std::fs::write(&address, gateway.address.to_string())?;
+    wait_for(&gateway, "why shop", "Off by its schedule")?;
+
+    ensure!(client::post(gateway.address, "/job/import", br#"{"Args":[]}"#)?.status == 202);
+
+    let report: Value = eventually("the job has its report", LIMIT, || {
+        let text = std::fs::read(&report).unwrap_or_default();
+        Ok(serde_json::from_slice(&text).ok())
+    })?;
+    ensure!(report["Deliveries"][0]["Status"] == 200, "{report}");
+    wait_for_replicas(&gateway, "web", 0)
+}
+
 /// The header that the button of the waiting page sends.
 const PRESS: &str = "SlimFaas-Wake: 1\r\n";
 

@@ -36,6 +36,11 @@ pub(crate) struct Registration {
 }
 
 impl LocalCallers {
+    /// Returns whether a process group runs for this caller.
+    pub(crate) fn contains(&self, caller: &Caller) -> bool {
+        self.groups.lock().values().any(|known| known == caller)
+    }
+
     pub(crate) fn register(self: &Arc<Self>, group: Pid, caller: Caller) -> Registration {
         let group = group.as_raw_nonzero().get();
         self.groups.lock().insert(group, caller);

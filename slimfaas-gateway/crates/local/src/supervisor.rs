@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
 use parking_lot::Mutex;
+use slimfaas_model::access::caller::Caller;
 use slimfaas_model::failure::{FailureSeverity, StartFailure};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::spec::Dependency;
@@ -487,6 +488,11 @@ impl Orchestrator for LocalOrchestrator {
             }
             Dependency::Process(_) | Dependency::Workload(_) => None,
         }
+    }
+
+    fn is_running_job(&self, job: &FunctionId) -> bool {
+        let caller = Caller::Job { job: job.clone() };
+        self.launcher.callers.contains(&caller)
     }
 
     fn start_failure(&self, workload: &FunctionId) -> Option<StartFailure> {

@@ -47,6 +47,8 @@ const SLOT_WAIT_MIN: Duration = Duration::from_secs(10);
 pub(super) struct PublishedEvent {
     pub(super) name: Arc<str>,
     pub(super) publisher: Caller,
+    /// The publisher is a Job or a function, and a subscriber awaits a visitor's click.
+    pub(super) may_need_no_click: bool,
     /// The publisher's trace.
     pub(super) sender: Option<TraceContext>,
     pub(super) head: request::Parts,
@@ -216,7 +218,13 @@ impl DeliveryTask {
         mut subscriber: AuthorizedCall,
         pending: Rc<PendingEvent>,
     ) -> Result<(), DeliveryOutcome> {
-        let serving = wake_subscriber(&self.core.gateway, subscriber.function()).await?;
+        let gateway = &self.core.gateway;
+        let function = subscriber.function();
+        if self.event.may_need_no_click && function.spec.wake_on_event {
+            wake::wait_for_decision(gateway, function).await;
+        }
+
+        let serving = wake_subscriber(gateway, function).await?;
         subscriber.refresh(serving);
         for target in DeliveryTarget::all_of(subscriber) {
             self.spawn(target, Rc::clone(&pending));

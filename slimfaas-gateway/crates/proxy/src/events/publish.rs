@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use http::{Response, request};
 use slimfaas_model::access::caller::Caller;
-use slimfaas_platform::clock;
+use slimfaas_platform::clock::{self, Tick};
 use slimfaas_registry::view::View;
 use slimfaas_telemetry::propagation;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
@@ -24,12 +24,13 @@ use super::spool::Payload;
 use super::stored::{self, EventOrigin};
 use super::subscribers::{DeliveryTarget, Subscribers};
 use super::{cloud_event, receive};
-use crate::authorize::call::RequestSender;
+use crate::authorize::call::{AuthorizedCall, RequestSender};
 use crate::authorize::visibility::is_inside;
 use crate::client::request_body::ClientBody;
 use crate::client::shares::Destination;
 use crate::context::connection::{Connection, IDENTIFY_INTERVAL, IDENTIFY_TIMEOUT};
 use crate::context::trace::{self, Trace};
+use crate::forward::recent_caller;
 use crate::queued::{AppliedOptions, Intake, reject_delay};
 use crate::rejection::Rejection;
 use crate::response::body::Body;
@@ -278,6 +279,7 @@ async fn publish(
         events: Arc::clone(events),
         name: Arc::clone(&name),
         publisher: publisher.clone(),
+        may_need_no_click: false,
         sender: span.context,
         head,
         payload: received.payload,
@@ -304,6 +306,7 @@ async fn publish(
         }
     }
     events.stats.published(&event.label);
+    event.may_need_no_click = record_publisher(connection, &subscribers);
 
     // Only broadcasts get the header here, since the queue adds it to each of its deliveries.
     headers::set_received_at(&mut event.head.headers, received_at);
@@ -315,6 +318,26 @@ async fn publish(
         report::respond(gateway, &name, &publisher, preferences, progress, reports).await;
     response.extensions_mut().insert(applied);
     Ok(response)
+}
+
+/// Records the publisher as a caller of each subscriber that its event may start or reach. Returns
+/// whether the scaler may start one of them for it during `OnClick`.
+fn record_publisher(connection: &Connection, subscribers: &Subscribers) -> bool {
+    let stored = subscribers.stored.iter().map(AuthorizedCall::function);
+    let broadcast = subscribers.functions.iter().map(AuthorizedCall::function);
+    let reached =
+        broadcast.filter(|function| function.spec.wake_on_event || !function.endpoints.is_empty());
+
+    let mut may_need_no_click = false;
+    for function in stored.chain(reached) {
+        recent_caller::record(connection, function);
+        if recent_caller::is_no_visitor(connection, function) {
+            let now = Tick::of(clock::now());
+            connection.gateway().wake.wake(function, now);
+            may_need_no_click = true;
+        }
+    }
+    may_need_no_click
 }
 
 /// Rewrites the publisher's head for subscribers, which are not offered a protocol upgrade.

@@ -124,7 +124,7 @@ pub(super) fn may_need_no_click(connection: &Connection, target: &Function) -> b
 }
 
 /// Like [`may_need_no_click`], but false for a caller that is not identified yet.
-pub(super) fn is_no_visitor(connection: &Connection, target: &Function) -> bool {
+pub(crate) fn is_no_visitor(connection: &Connection, target: &Function) -> bool {
     target.live.decision().awaits_click()
         && matches!(identify(connection, target), CallerKind::Workload(_))
 }
@@ -136,7 +136,9 @@ fn identify(connection: &Connection, target: &Function) -> CallerKind {
         && gateway.callers.awaits_tenant_addresses();
 
     let workload = match (connection.peer_pod(), connection.presumed_caller()) {
-        (Some(PeerPod { job: Some(job), .. }), _) => return CallerKind::Workload(job),
+        (Some(PeerPod { job: Some(job), .. }), _) | (None, Caller::Job { job }) => {
+            return CallerKind::Workload(job);
+        }
         (Some(PeerPod { workload, .. }), _) | (None, Caller::Pod { workload, .. }) => workload,
         (None, _) if may_be_new_pod => return CallerKind::Unidentified,
         (None, _) => return CallerKind::Visitor,

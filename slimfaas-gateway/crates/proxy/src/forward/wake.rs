@@ -84,6 +84,16 @@ pub(crate) async fn wake_and_wait(
     wait(gateway, function, policy, None).await
 }
 
+/// Gives the scaler time to start a function that awaits a click, for a caller that is recorded.
+pub(crate) async fn wait_for_decision(gateway: &Gateway, function: &Function) {
+    let grace_end = clock::now() + DECISION_GRACE;
+    while function.live.decision().awaits_click() && clock::now() < grace_end {
+        // No event tells the scaler that a Job or a hold has turned out to be behind the caller.
+        gateway.wake.wake(function, Tick::of(clock::now()));
+        tokio::time::sleep(IDENTIFY_INTERVAL).await;
+    }
+}
+
 /// Waits until a function serves the caller of `connection`, and returns it as that caller sees it.
 /// A member wakes it only as [`held_caller`] decides.
 pub(super) async fn wait_as_caller(

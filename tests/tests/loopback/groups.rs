@@ -761,7 +761,8 @@ fn only_the_button_of_its_own_page_wakes_a_group_on_click() -> Result<()> {
     wait_for(&gateway, "why shop", "Off by its schedule")?;
 
     ensure!(load_page(&gateway, "web")?.contains("<button onclick="));
-    ensure!(call(&gateway, "web")? == 503);
+    let rejection = send_call(&gateway, "web")?.answer()?;
+    ensure!(rejection.status == 503 && rejection.text().contains("a page with a button"));
     ensure!(!press(&gateway, "web", "")?);
     // CORS allows this origin.
     let cross_origin = format!("{PRESS}Origin: http://blog.localhost\r\n");

@@ -224,7 +224,10 @@ pub enum Rejection {
     #[error("the function is stopped: remove the annotation SlimFaas/Paused to resume it")]
     Paused,
     /// The function's schedule lets no call wake it at this time.
-    #[error("the application is off by its schedule: its owner can start it with `slimfaas wake`")]
+    #[error(
+        "the application is off by its schedule: its owner can start it with `slimfaas wake`, and \
+         during an OnClick period a browser gets a page with a button that starts it"
+    )]
     ScheduledOff,
     /// No slot of the function became free in time.
     #[error("the function's concurrency limit was reached for {after:?}")]

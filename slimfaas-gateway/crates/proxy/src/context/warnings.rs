@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use slimfaas_platform::clock::{self, Tick};
 
-/// Minimum time between two warnings of one kind and core.
+/// The interval in which each core counts the warnings of one kind.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Most subjects that one core warns about in one interval, for each kind of warning.
@@ -19,44 +19,29 @@ const FAILURE_LINES_MAX: u32 = 10;
 
 /// Limits one kind of warning for each subject, so that a flood about one does not hide the others.
 pub(crate) struct SubjectWarnings {
-    /// The end of the current interval, by the hash of the subject.
-    warned_until: RefCell<BTreeMap<u64, Tick>>,
-}
-
-impl SubjectWarnings {
-    pub(crate) const fn new() -> Self {
-        Self {
-            warned_until: RefCell::new(BTreeMap::new()),
-        }
-    }
-
-    /// Returns whether a warning about `subject` may be logged, and starts its next interval if so.
-    pub(crate) fn is_due(&self, subject: impl Hash) -> bool {
-        let now = Tick::of(clock::now());
-        let mut warned_until = self.warned_until.borrow_mut();
-        warned_until.retain(|_, until| now < *until);
-
-        let key = BuildHasherDefault::<DefaultHasher>::new().hash_one(subject);
-        if warned_until.contains_key(&key) || warned_until.len() >= SUBJECTS_MAX {
-            return false;
-        }
-
-        warned_until.insert(key, now + WARNING_INTERVAL);
-        true
-    }
-}
-
-/// Limits the log lines about failed requests for each subject. All subjects get their lines, so
-/// that no tenant can hide the failures of another; their number must be bounded elsewhere.
-pub(crate) struct FailureLines {
+    lines_max: u32,
+    subjects_max: usize,
     interval_end: Cell<Tick>,
     /// The lines of the current interval, by the hash of the subject.
     counts: RefCell<BTreeMap<u64, u32>>,
 }
 
-impl FailureLines {
+impl SubjectWarnings {
+    /// Allows one line for each subject, of which clients may make up any number.
     pub(crate) const fn new() -> Self {
+        Self::with_limits(1, SUBJECTS_MAX)
+    }
+
+    /// Allows several lines about failed requests for each subject. All subjects get theirs, so that
+    /// no tenant can hide the failures of another; their number must be bounded elsewhere.
+    pub(crate) const fn for_failures() -> Self {
+        Self::with_limits(FAILURE_LINES_MAX, usize::MAX)
+    }
+
+    const fn with_limits(lines_max: u32, subjects_max: usize) -> Self {
         Self {
+            lines_max,
+            subjects_max,
             interval_end: Cell::new(Tick(0)),
             counts: RefCell::new(BTreeMap::new()),
         }
@@ -72,9 +57,13 @@ impl FailureLines {
         }
 
         let key = BuildHasherDefault::<DefaultHasher>::new().hash_one(subject);
+        if counts.len() >= self.subjects_max && !counts.contains_key(&key) {
+            return false;
+        }
+
         let count = counts.entry(key).or_default();
         *count = count.saturating_add(1);
-        *count <= FAILURE_LINES_MAX
+        *count <= self.lines_max
     }
 }
 
@@ -84,7 +73,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn floods_about_many_subjects_hide_no_line_about_another() {
-        let lines = FailureLines::new();
+        let lines = SubjectWarnings::for_failures();
 
         for subject in 0..1000 {
             for _ in 0..FAILURE_LINES_MAX {

@@ -16,7 +16,7 @@ use slimfaas_telemetry::tracer::RequestSummary;
 use crate::context::call_in_flight::CallInFlight;
 use crate::context::connection::{Connection, RequestShare};
 use crate::context::trace::{self, Trace};
-use crate::context::warnings::{FailureLines, SubjectWarnings};
+use crate::context::warnings::SubjectWarnings;
 use crate::rejection::{Rejection, Side};
 use crate::upstream::response::ResponseFault;
 
@@ -28,7 +28,7 @@ const ACCESS_LOG: &str = "access";
 
 thread_local! {
     static REJECTION_WARNINGS: SubjectWarnings = const { SubjectWarnings::new() };
-    static FAILURE_LINES: FailureLines = const { FailureLines::new() };
+    static FAILURE_LINES: SubjectWarnings = const { SubjectWarnings::for_failures() };
 }
 
 /// A guard that logs and counts one request. If it is dropped unrecorded, the client has closed the

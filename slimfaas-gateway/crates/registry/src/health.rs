@@ -25,8 +25,6 @@ const PENALTY_MAX: Duration = Duration::from_secs(30);
 #[derive(Debug, Default)]
 pub struct EndpointHealth {
     failures: AtomicU32,
-    /// Number of recent failures that no success has made up for, up to [`EJECTING_FAILURES`].
-    deficit: AtomicU32,
     /// Number of times that the penalty has doubled since the ejection.
     doublings: AtomicU32,
     /// Another endpoint has succeeded during the present penalty.
@@ -69,10 +67,6 @@ impl EndpointHealth {
 
     /// Records a failed call. Returns whether it has ejected the endpoint.
     pub fn record_failure(&self) -> bool {
-        let deficit = self.deficit.load(Ordering::Relaxed);
-        self.deficit
-            .store(EJECTING_FAILURES.min(deficit + 1), Ordering::Relaxed);
-
         let earlier_failures = self.failures.fetch_add(1, Ordering::Relaxed);
         let ejects = earlier_failures == EJECTING_FAILURES - 1;
         if ejects {
@@ -84,18 +78,10 @@ impl EndpointHealth {
     /// Records a successful call, which ends this endpoint's ejection and confirms those in `pool`.
     pub fn record_success<'a>(&self, pool: impl Iterator<Item = &'a Self>) {
         self.reset();
-        if let Some(deficit) = self.deficit.load(Ordering::Relaxed).checked_sub(1) {
-            self.deficit.store(deficit, Ordering::Relaxed);
-        }
 
         for ejected in pool.filter(|other| other.is_ejected()) {
             ejected.is_outlier.store(true, Ordering::Relaxed);
         }
-    }
-
-    /// Returns whether the endpoint has recently failed more calls than it has served.
-    fn mostly_fails(&self) -> bool {
-        self.deficit.load(Ordering::Relaxed) >= EJECTING_FAILURES
     }
 
     fn reset(&self) {
@@ -114,28 +100,28 @@ impl EndpointHealth {
     }
 }
 
-/// Ends all ejections if most of a `pool` is ejected, unless the rest serves most of its calls.
+/// Ends all ejections if most of a `pool` is ejected, unless another endpoint has served its last
+/// call. It is applied after each ejection and each change of the pool, so that an occasional error
+/// of the only working replica ends nothing.
 ///
 /// Calls that fail everywhere say nothing about a replica. Without this, a caller could use bad
 /// requests to move all traffic to one of them.
 pub fn limit_ejections<'a>(pool: impl Iterator<Item = &'a EndpointHealth> + Clone) {
     let mut ejected = 0;
     let mut remaining = 0;
-    let mut is_rest_failing = false;
+    let mut fails_everywhere = true;
     for health in pool.clone() {
         if health.is_ejected() {
             ejected += 1;
         } else {
             remaining += 1;
-            is_rest_failing |= health.mostly_fails();
+            fails_everywhere &= health.failures() > 0;
         }
     }
 
-    let fails_everywhere = remaining == 0 || is_rest_failing;
     if ejected > remaining && fails_everywhere {
         for health in pool {
             health.reset();
-            health.deficit.store(0, Ordering::Relaxed);
         }
     }
 }

@@ -70,9 +70,13 @@ pub(crate) fn record(
         // A caller must not eject a replica of its choice.
         ReplicaOutcome::Failed if placement.is_bound() => {}
         ReplicaOutcome::Failed | ReplicaOutcome::Refused => {
-            let is_ejected = endpoint.health.record_failure();
+            let is_newly_ejected = endpoint.health.record_failure();
+            if !is_newly_ejected {
+                return;
+            }
+
             limit_ejections(pool);
-            if is_ejected && endpoint.health.penalty().is_some() {
+            if endpoint.health.penalty().is_some() {
                 report_ejection(function, &endpoint.pod);
             }
         }

@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use futures::future::join_all;
+use slimfaas_registry::health::EJECTING_FAILURES;
 
 use super::*;
 
@@ -182,5 +183,26 @@ async fn occasional_errors_of_the_only_working_replica_end_no_ejection() {
 
         let bad_requests = (240 * CALLS_PER_SECOND / PERIOD) as usize;
         assert!(failures <= bad_requests + 20 * pods.len(), "{failures}");
+    }
+}
+
+/// The burst is one request short of ejecting all replicas.
+#[tokio::test(start_paused = true)]
+async fn a_burst_of_bad_requests_does_not_leave_only_one_replica() {
+    let pods = ["a", "b", "c", "d", "e"];
+    let burst = 5 * EJECTING_FAILURES - 1;
+    let script = |_: &str, call| {
+        if call < burst {
+            Behaviour::Fails
+        } else {
+            Behaviour::Works
+        }
+    };
+
+    let served = load(&pods, 1, script).await;
+
+    for pod in pods {
+        let share = served.share(pod, 1..2);
+        assert!(share <= 50, "{pod} has {share} %");
     }
 }

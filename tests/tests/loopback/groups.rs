@@ -661,7 +661,7 @@ fn an_event_wakes_a_group_during_on_click_only_while_its_publisher_is_held() -> 
         let address = dir.path().join("address");
         let answers = dir.path().join("answers");
         let keep_publishing = format!(
-            "(while sleep 0.2; do curl --silent --include --data 1 \
+            "(while sleep 0.2; do curl --silent --include --header Prefer:wait=4 --data 1 \
              http://$(cat {})/publish-event/paid/echo; done >{} &)",
             address.display(),
             answers.display()
@@ -680,6 +680,8 @@ fn an_event_wakes_a_group_during_on_click_only_while_its_publisher_is_held() -> 
         wait_until("front has published", LIMIT, || {
             Ok(std::fs::read_to_string(&answers)?.contains("HTTP/1.1 20"))
         })?;
+        // A 202 would mean that the subscriber holds up the publisher.
+        ensure!(std::fs::read_to_string(&answers)?.starts_with("HTTP/1.1 204"));
         ensure!(status(&gateway, "web")?["NumberRequested"] == 0);
 
         run(&gateway, "wake front --for 1h")?;

@@ -47,7 +47,7 @@ const SLOT_WAIT_MIN: Duration = Duration::from_secs(10);
 pub(super) struct PublishedEvent {
     pub(super) name: Arc<str>,
     pub(super) publisher: Caller,
-    /// The publisher is a Job or a function, and a subscriber awaits a visitor's click.
+    /// A subscriber awaits a visitor's click, but the scaler is likely to start it for this publisher.
     pub(super) may_need_no_click: bool,
     /// The publisher's trace.
     pub(super) sender: Option<TraceContext>,

@@ -321,7 +321,7 @@ async fn publish(
 }
 
 /// Records the publisher as a caller of each subscriber that its event may start or reach. Returns
-/// whether the scaler may start one of them for it during `OnClick`.
+/// whether the scaler is likely to start one of them for it during `OnClick`.
 fn record_publisher(connection: &Connection, subscribers: &Subscribers) -> bool {
     let stored = subscribers.stored.iter().map(AuthorizedCall::function);
     let broadcast = subscribers.functions.iter().map(AuthorizedCall::function);
@@ -334,7 +334,7 @@ fn record_publisher(connection: &Connection, subscribers: &Subscribers) -> bool 
         if recent_caller::is_no_visitor(connection, function) {
             let now = Tick::of(clock::now());
             connection.gateway().wake.wake(function, now);
-            may_need_no_click = true;
+            may_need_no_click |= recent_caller::is_likely_to_count(connection, function);
         }
     }
     may_need_no_click

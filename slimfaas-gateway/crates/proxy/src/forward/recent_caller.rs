@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use slimfaas_model::access::caller::Caller;
 use slimfaas_model::function::FunctionId;
+use slimfaas_model::scaling::schedule::WakeMode;
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_registry::PeerPod;
 use slimfaas_registry::live::Live;
@@ -127,6 +128,20 @@ pub(super) fn may_need_no_click(connection: &Connection, target: &Function) -> b
 pub(crate) fn is_no_visitor(connection: &Connection, target: &Function) -> bool {
     target.live.decision().awaits_click()
         && matches!(identify(connection, target), CallerKind::Workload(_))
+}
+
+/// Returns whether the caller is a Job, is held, or needs one of these to run. Other functions
+/// mostly work for visitors, so they should not wait for the scaler to trace their calls.
+pub(crate) fn is_likely_to_count(connection: &Connection, target: &Function) -> bool {
+    let CallerKind::Workload(caller) = identify(connection, target) else {
+        return false;
+    };
+
+    let view = connection.gateway().registry.view();
+    view.function(&caller).is_none_or(|function| {
+        let mode = function.live.decision().calendar.mode;
+        matches!(mode, WakeMode::Held | WakeMode::OnClick)
+    })
 }
 
 fn identify(connection: &Connection, target: &Function) -> CallerKind {

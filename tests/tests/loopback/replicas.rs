@@ -3,7 +3,7 @@
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use serde_json::{Value, json};
@@ -184,13 +184,16 @@ fn queued_calls_wait_for_busy_replicas_until_the_ejected_one_recovers() -> Resul
     })?;
     let gateway = app.gateway()?;
 
+    let started = Instant::now();
     Producer::connect(&gateway, 1)?.send_all("task", 100)?;
     gateway.wait_for_metric(EJECTIONS, &[], 1)?;
     app.pods[0].wait_for_requests(7)?;
     has_recovered.store(true, Ordering::SeqCst);
 
+    // Five failures eject the replica, which then gets one call a second.
+    let failures_max = 5 + started.elapsed().as_secs() + 1;
     app.pods[0].wait_for_requests(98)?;
-    assert!(gateway.metric("slimfaas_async_failed_attempts_total", &[])? < 15);
+    assert!(gateway.metric("slimfaas_async_failed_attempts_total", &[])? <= failures_max);
     Ok(())
 }
 

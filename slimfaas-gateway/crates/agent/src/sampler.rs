@@ -266,7 +266,7 @@ impl UseSampler {
             let counted_workloads: BTreeSet<_> = callers
                 .iter()
                 .filter(|(_, counts)| connections::open_count(counts.open) > 0)
-                .filter_map(|(caller, _)| Some(identify(*caller, observed, policy)?.owner))
+                .filter_map(|(caller, _)| Some(identify(*caller, None, observed, policy)?.owner))
                 .collect();
             for (ip, count) in by_address {
                 // Even an empty entry keeps the caller's workload known once its pod has gone.

@@ -110,7 +110,7 @@ pub(crate) async fn serve_request(
     if function_host.is_none() && !function_owns_cors(&authorized_route) {
         origin = cors_origin(&connection, api, &head);
         if is_preflight(&connection, &head) && !is_over_budget(&authorized_route) {
-            return outcome.answer(cors::preflight(allowed_origins, &head, origin.as_ref()));
+            return outcome.answer(cors::preflight(&allowed_origins, &head, origin.as_ref()));
         }
     }
 
@@ -153,7 +153,7 @@ pub(crate) async fn serve_request(
     if let Some(origin) = &origin
         && response.extensions().get::<FunctionCors>().is_none()
     {
-        cors::annotate(allowed_origins, origin, response.headers_mut());
+        cors::annotate(&allowed_origins, origin, response.headers_mut());
     }
     if let Some(port_guard) = connection.guard() {
         port_guard.protect(target.path(), response.headers_mut());

@@ -5,6 +5,7 @@
 //! domain was made to resolve to the gateway's address (DNS rebinding), which the browser treats as
 //! the same site.
 
+use std::borrow::Cow;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
@@ -101,18 +102,21 @@ impl OriginPolicy {
 
     /// Returns the CORS policy for a request. In local mode, the pages of functions and processes
     /// may use the gateway's own host.
-    pub(crate) fn cors_for(&self, head: &request::Parts) -> &CorsOrigins {
-        if self.is_local_mode() && self.is_from_local_page(head) {
-            &CorsOrigins::Any
-        } else {
-            &self.cors
+    pub(crate) fn cors_for(&self, head: &request::Parts) -> Cow<'_, CorsOrigins> {
+        if !self.is_local_mode() {
+            return Cow::Borrowed(&self.cors);
         }
-    }
+        if self.is_from_local_function(head) {
+            return Cow::Borrowed(&CorsOrigins::Any);
+        }
 
-    fn is_from_local_page(&self, head: &request::Parts) -> bool {
-        let origin = head.headers.get(header::ORIGIN);
-        origin.is_some_and(|origin| self.is_process_origin(origin))
-            || self.is_from_local_function(head)
+        if let Some(origin) = head.headers.get(header::ORIGIN)
+            && self.is_process_origin(origin)
+            && let Ok(origin) = origin.to_str()
+        {
+            return Cow::Owned(CorsOrigins::Listed(vec![origin.to_owned()]));
+        }
+        Cow::Borrowed(&self.cors)
     }
 
     fn is_process_origin(&self, origin: &HeaderValue) -> bool {

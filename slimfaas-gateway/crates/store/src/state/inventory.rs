@@ -302,6 +302,7 @@ impl StoreInventory {
             | StateTable::Held
             | StateTable::Postponed
             | StateTable::Accepted
+            | StateTable::Unread
             | StateTable::Timers
             | StateTable::Dead
             | StateTable::Ordered

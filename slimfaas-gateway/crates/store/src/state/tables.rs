@@ -69,6 +69,9 @@ pub enum StateTable {
     Accepted = 24,
     /// Function's number, inverted sequence number → postponed retry, the youngest first.
     Postponed = 25,
+    /// Namespace, client, sequence number → call whose result the client has yet to read, whether or
+    /// not the call has ended.
+    Unread = 26,
 }
 
 impl StateTable {

@@ -240,6 +240,8 @@ record! {
         pub is_read: bool,
         /// Its client, and the rows that refer to it.
         pub entry: FinishedEntry,
+        /// Position of the call among the requests of all functions, by arrival.
+        pub call_order: u64,
     }
 }
 

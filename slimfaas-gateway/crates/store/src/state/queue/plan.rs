@@ -17,6 +17,7 @@ mod index;
 mod outcome;
 mod peers;
 mod room;
+mod unread;
 
 use std::collections::{BTreeMap, BTreeSet};
 

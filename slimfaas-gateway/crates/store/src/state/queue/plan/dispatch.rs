@@ -32,6 +32,7 @@ impl Queue {
         id: RequestId,
         queued: &mut QueuedRequest,
     ) -> Result<()> {
+        self.add_unread(txn.tables, id, queued)?;
         let is_deferred = self.defer(txn, id, queued)?;
         if is_deferred {
             return Ok(());
@@ -51,7 +52,7 @@ impl Queue {
 
         self.enter_phase(txn, id, queued, RequestPhase::Ready, None)?;
         if lacks_room {
-            self.check_room(txn.tables, queued.flow())?;
+            self.check_room(txn, queued.flow())?;
         }
         self.dispatch(txn, queued.function)
     }
@@ -73,7 +74,7 @@ impl Queue {
             let flow = self.flows.get_mut(txn.tables, flow_id)?;
             let (id, mut queued) = next_of_flow(txn.tables, flow_id, flow)?;
             if self.lacks_room(txn.tables, &queued)? {
-                self.check_room(txn.tables, flow_id)?;
+                self.check_room(txn, flow_id)?;
             } else {
                 self.leave_phase(txn, &mut queued)?;
                 self.start_attempt(txn, id, &mut queued, peer)?;
@@ -98,20 +99,23 @@ impl Queue {
 
     /// Decides whether a flow's first attempts wait for room. That needs no slot, so their function
     /// can sleep meanwhile. The caller must dispatch it afterwards.
-    pub(super) fn check_room(&mut self, tables: &mut impl Tables, id: FlowId) -> Result<()> {
+    pub(super) fn check_room(&mut self, txn: &mut Txn<'_, impl Tables>, id: FlowId) -> Result<()> {
         let prefix = id.ready_prefix(ReadyClass::NeedsRoom);
-        let Some((_, first)) = index::first_under(tables, StateTable::Ready, &prefix)? else {
+        let Some((_, first)) = index::first_under(txn.tables, StateTable::Ready, &prefix)? else {
             return Ok(());
         };
-        let lacks_room = self.lacks_room(tables, &first)?;
-        self.change_flow(tables, id, |flow| flow.awaits_room = lacks_room)?;
+        let lacks_room = self.lacks_room(txn.tables, &first)?;
+        if lacks_room {
+            self.release_earliest_unread(txn, id)?;
+        }
+        self.change_flow(txn.tables, id, |flow| flow.awaits_room = lacks_room)?;
 
         let now_ms = self.meta.clock_ms;
-        let flow = self.flows.get_mut(tables, id)?;
+        let flow = self.flows.get_mut(txn.tables, id)?;
         if lacks_room && flow.room_check_ms <= now_ms {
             let check_ms = now_ms + ROOM_CHECK_INTERVAL_MS;
             flow.room_check_ms = check_ms;
-            self.put_expiry(tables, check_ms, Expiry::RoomCheck(id))?;
+            self.put_expiry(txn.tables, check_ms, Expiry::RoomCheck(id))?;
         }
         Ok(())
     }

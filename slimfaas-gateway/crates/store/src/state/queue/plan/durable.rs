@@ -141,7 +141,7 @@ impl Queue {
             Expiry::JobKey(key) => self.renew_job_key(txn.tables, key),
             Expiry::Dispatch { function, .. } => self.dispatch(txn, function),
             Expiry::RoomCheck(flow) => {
-                self.check_room(txn.tables, flow)?;
+                self.check_room(txn, flow)?;
                 self.dispatch(txn, flow.function)
             }
         }

@@ -166,6 +166,7 @@ impl Queue {
             is_read: false,
             // `put_result` sets this.
             entry: FinishedEntry::default(),
+            call_order: queued.order,
         };
 
         // A row in `Bodies` keeps the response's file from being removed.
@@ -192,6 +193,10 @@ impl Queue {
         let item = result_item(id, &result);
         let expiry = Expiry::CallResult(id);
         result.entry = self.add_finished(tables, item, client, result.expires_ms, expiry)?;
+        // A client need not fetch a result without a body, such as that of a cancelled call.
+        if item.kind != FinishedKind::UnreadResult {
+            self.remove_unread(tables, &result)?;
+        }
         tables.put(StateTable::Results, &id.0, &result.to_row())
     }
 
@@ -206,6 +211,7 @@ impl Queue {
 
         let item = result_item(id, &result);
         self.remove_finished(txn.tables, item, result.entry)?;
+        self.remove_unread(txn.tables, &result)?;
         self.function_mut(result.function)?.retained.results -= 1;
 
         if let Some(response) = &result.response {
@@ -236,7 +242,7 @@ impl Queue {
         result.is_read = true;
         self.put_result(txn.tables, id, result, calls.client)?;
 
-        self.check_room(txn.tables, calls)?;
+        self.check_room(txn, calls)?;
         self.dispatch(txn, calls.function)?;
         Ok(Reply::Done)
     }

@@ -520,6 +520,78 @@ fn calls_await_room_without_waking_their_function_until_a_remedy() {
     }
 }
 
+/// Returns a store with three calls to `name` that have become due, but only after the results of
+/// later calls to `f` had filled their client's share.
+fn with_overtaken_calls(name: &str, ordering: Option<[u8; 16]>) -> (Store, [RequestId; 3]) {
+    let mut store = Store::new(256 * MIB);
+    store.configure(name, u32::MAX);
+    let ids = [(); 3].map(|()| {
+        let enqueue = store.request(HONEST, name, 0);
+        let id = enqueue.id;
+        let options = Box::new(CallOptions {
+            start: Start::After(1000),
+            ordering,
+            ..store.options(id, name, Call::Kept(0))
+        });
+        store.propose(Command::Submit { enqueue, options });
+        id
+    });
+
+    store.configure("f", u32::MAX);
+    let later = [(); 8].map(|()| store.submit(HONEST, "f", 0, Call::Kept(0)).unwrap());
+    for id in later {
+        store.answer(id, 200, 11 * MIB);
+    }
+    store.machine.apply(1000, Command::Due);
+    (store, ids)
+}
+
+#[test]
+fn a_client_can_read_its_results_in_the_order_of_its_calls() {
+    for (name, ordering) in [("f", None), ("f", Some([1; 16])), ("g", None)] {
+        let (mut store, ids) = with_overtaken_calls(name, ordering);
+
+        for id in ids {
+            assert_eq!(store.machine.of(name).running, 1, "{name} {ordering:?}");
+            store.answer(id, 200, 12 * MIB);
+            assert!(store.has_whole_result(id));
+
+            // A client that does not read gets no further result.
+            let now_ms = store.machine.queue.clock_ms();
+            store.machine.apply(now_ms + 60_000, Command::Due);
+            assert_eq!(store.machine.of(name).running, 0);
+            store.propose(Command::ResultRead(id));
+        }
+        check_drains(&mut store.machine);
+    }
+}
+
+#[test]
+fn the_earliest_unread_call_waits_if_its_response_might_not_fit() {
+    let (mut store, ids) = with_overtaken_calls("f", None);
+    store.answer(ids[0], 200, MIB);
+    store.machine.set_limits(|limits| {
+        limits.total_bytes = 200 * MIB;
+        limits.function_bytes = 100 * MIB;
+    });
+
+    store.propose(Command::ResultRead(ids[0]));
+
+    let waits = store.machine.of("f").waits();
+    assert_eq!(waits, [(WaitReason::UnreadResults, 2)]);
+}
+
+#[test]
+fn a_cancelled_call_does_not_hold_back_the_next_one() {
+    let (mut store, ids) = with_overtaken_calls("f", None);
+    store.propose(Command::Cancel(ids[1]));
+    store.answer(ids[0], 200, MIB);
+
+    store.propose(Command::ResultRead(ids[0]));
+
+    assert_eq!(store.machine.of("f").running, 1);
+}
+
 #[test]
 fn each_full_namespace_leaves_half_of_the_rest() {
     let mut store = Store::new(256 * MIB);

@@ -2,7 +2,7 @@
 //! removed functions. `options` converts the options of durable calls, `response` keeps their
 //! responses, and `cron` stores scheduled ones. `dead_letter_log` logs new dead letters and
 //! `evictions` lost data, `releases` notices new releases and `ended_pods` the ends of pods, and
-//! `stats` has the metrics. `deleted_namespaces` empties the queues of a namespace that is gone. The
+//! `stats` has the metrics. `deleted_namespaces` deletes the work of a namespace that is gone. The
 //! state machine is [`slimfaas_store::state::queue`].
 
 mod cron;

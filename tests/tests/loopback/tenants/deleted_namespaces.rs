@@ -1,11 +1,11 @@
-//! The queues of a namespace that is deleted, and whose name may get another owner.
+//! The queues and jobs of a namespace that is deleted, and whose name may get another owner.
 
 use anyhow::Result;
 use serde_json::{Value, json};
 use slimfaas_tests::process::Scratch;
 use slimfaas_tests::queue::{self, QueueCounts, administer, change};
 
-use super::{EXTERNAL, Installation};
+use super::{AS_VIEWER, EXTERNAL, Installation};
 
 impl Installation {
     /// Starts a gateway with one queued call for `orders` in both `shop` and `rival`.
@@ -63,6 +63,37 @@ impl Installation {
         })
     }
 
+    /// Defines the job `report`, and stores a run and a schedule for it.
+    fn add_run_and_schedule(&self, namespace: &str) -> Result<()> {
+        self.add_job("report", namespace, "Public")?;
+
+        for (route, body, expected) in [
+            ("job", "{}", 202),
+            ("job-schedules", r#"{"Schedule": "0 4 1 1 *"}"#, 201),
+        ] {
+            let line = format!("POST /{route}/report.{namespace}");
+            let length = body.len();
+            let headers = format!("Content-Type: application/json\r\nContent-Length: {length}\r\n");
+            let mut connection = self.open(EXTERNAL, &line, &headers)?;
+            connection.send(body)?;
+            assert_eq!(connection.answer()?.status, expected);
+        }
+        Ok(())
+    }
+
+    /// Waits until the job `report` is listed, and has this many runs and this many schedules.
+    fn wait_for_runs_and_schedules(&self, namespace: &str, expected: usize) -> Result<()> {
+        for route in ["job", "job-schedules"] {
+            let line = format!("GET /{route}/report.{namespace}");
+            self.wait(&format!("{line} lists {expected}"), || {
+                let answer = self.send(EXTERNAL, &line, AS_VIEWER)?;
+                let rows: Value = serde_json::from_slice(&answer.body)?;
+                Ok(rows.as_array().is_some_and(|rows| rows.len() == expected))
+            })?;
+        }
+        Ok(())
+    }
+
     fn queued_calls(&self, id: &str) -> Result<usize> {
         let answer = administer(self.gateway.address, "GET", &format!("{id}/queue"))?;
         Ok(QueueCounts::parse(&answer)?.unfinished)
@@ -85,6 +116,35 @@ fn a_new_namespace_inherits_neither_calls_nor_keys_nor_a_pause() -> Result<()> {
     assert_eq!(queue["Paused"], false);
     assert_eq!(installation.queued_calls("orders.rival")?, 1);
     Ok(())
+}
+
+#[test]
+fn a_new_namespace_inherits_neither_runs_nor_schedules() -> Result<()> {
+    let installation = Installation::with_queued_calls()?;
+    installation.add_run_and_schedule("shop")?;
+    installation.add_run_and_schedule("rival")?;
+
+    installation.api.delete("cronjobs", "report.shop");
+    installation.delete_and_wait("shop")?;
+    installation.reuse_name();
+    installation.add_job("report", "shop", "Public")?;
+
+    installation.wait_for_runs_and_schedules("shop", 0)?;
+    installation.wait_for_runs_and_schedules("rival", 1)
+}
+
+#[test]
+fn a_gateway_that_sees_a_deletion_late_keeps_the_jobs_of_the_new_namespace() -> Result<()> {
+    let installation = Installation::with_queued_calls()?;
+    installation.add_run_and_schedule("shop")?;
+
+    installation.reuse_name();
+    installation.delete_namespace("shop");
+    installation.delete_and_wait("rival")?;
+    installation.reuse_name();
+    installation.add_job("report", "shop", "Public")?;
+
+    installation.wait_for_runs_and_schedules("shop", 1)
 }
 
 #[test]

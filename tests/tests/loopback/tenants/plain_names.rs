@@ -11,7 +11,7 @@ use super::{
 const NEW_POD: u8 = 20;
 
 impl Installation {
-    fn add_job(&self, name: &str, namespace: &str, visibility: &str) -> Result<()> {
+    pub(super) fn add_job(&self, name: &str, namespace: &str, visibility: &str) -> Result<()> {
         let template = json!({"spec": {"containers": containers(80)}});
         let job = json!({
             "metadata": {

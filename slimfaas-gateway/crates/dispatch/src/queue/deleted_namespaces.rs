@@ -1,5 +1,5 @@
-//! Deletes the queued calls of a namespace together with it. Queues are keyed by name, so the next
-//! owner of that name would receive the calls, with their credentials.
+//! Deletes the queued calls, job runs and schedules of a namespace together with it. They are keyed
+//! by name, so the next owner of that name would receive them, with their credentials.
 //!
 //! Only a deletion that the gateway has seen counts. A namespace that is merely absent, or younger
 //! than its calls, is normal after a restore of etcd or in a new cluster. Every gateway does the same
@@ -9,10 +9,12 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::{StreamExt as _, TryStreamExt as _};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
 use slimfaas_orchestrator::{DeletedNamespace, Orchestrator};
 use slimfaas_platform::{clock, drain};
+use slimfaas_store::state::jobs::command::JobCommand;
 use slimfaas_store::state::queue::command::Command;
 use slimfaas_store::{Store, StoreError};
 use tokio::sync::broadcast::{self, error::RecvError};
@@ -27,6 +29,9 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Maximum number of concurrent proposals.
+const PROPOSALS_MAX: usize = 64;
+
 #[derive(Debug, thiserror::Error)]
 enum PurgeError {
     #[error(transparent)]
@@ -35,7 +40,7 @@ enum PurgeError {
     Orchestrator(#[from] io::Error),
 }
 
-/// Empties the queues of each namespace in `deletions`, until `end`.
+/// Deletes the stored work of each namespace in `deletions`, until `end`.
 pub async fn run(
     store: Store,
     orchestrator: Arc<dyn Orchestrator>,
@@ -48,7 +53,7 @@ pub async fn run(
                 Ok(deleted) => purge_with_retries(&store, &*orchestrator, &deleted).await,
                 Err(RecvError::Lagged(namespaces)) => tracing::error!(
                     namespaces,
-                    "too many namespaces deleted at once; their queued calls stay stored"
+                    "too many namespaces deleted at once; their calls and runs stay stored"
                 ),
                 Err(RecvError::Closed) => std::future::pending().await,
             }
@@ -79,7 +84,7 @@ async fn purge_with_retries(
     tracing::error!(
         %namespace,
         "failed to purge the queues of a deleted namespace; a new one of that name would receive \
-         its calls"
+         its calls and runs"
     );
 }
 
@@ -89,6 +94,62 @@ async fn purge(
     deleted: &DeletedNamespace,
 ) -> Result<(), PurgeError> {
     store.catch_up(STORE_TIMEOUT).await?;
+
+    // Jobs go first, since deleting a run queues its callback.
+    purge_jobs(store, orchestrator, deleted).await?;
+    purge_queues(store, orchestrator, deleted).await
+}
+
+/// Deletes the runs, and the schedules that callers have requested. Those of a definition end with it.
+async fn purge_jobs(
+    store: &Store,
+    orchestrator: &dyn Orchestrator,
+    deleted: &DeletedNamespace,
+) -> Result<(), PurgeError> {
+    let jobs = store.read_async(Store::jobs).await?;
+    let mut commands = Vec::new();
+    for (id, schedule) in jobs.schedules {
+        if schedule.job.namespace == deleted.name && schedule.is_requested() {
+            commands.push(JobCommand::Unschedule { id });
+        }
+    }
+    for (id, run) in jobs.runs {
+        if run.job.namespace == deleted.name {
+            commands.push(JobCommand::Delete { id });
+        }
+    }
+    if commands.is_empty() {
+        return Ok(());
+    }
+
+    // Only a name that is free after the read proves that these belong to the old namespace.
+    if orchestrator.namespace_exists(&deleted.name).await? {
+        tracing::warn!(
+            namespace = %deleted.name,
+            "the name of a deleted namespace is in use again; its runs and schedules stay stored"
+        );
+        return Ok(());
+    }
+
+    let count = commands.len();
+    futures::stream::iter(commands)
+        .map(|command| store.propose(Command::Job(command), STORE_TIMEOUT))
+        .buffer_unordered(PROPOSALS_MAX)
+        .try_collect::<Vec<_>>()
+        .await?;
+    tracing::warn!(
+        namespace = %deleted.name,
+        count,
+        "deleted the runs and schedules of a deleted namespace"
+    );
+    Ok(())
+}
+
+async fn purge_queues(
+    store: &Store,
+    orchestrator: &dyn Orchestrator,
+    deleted: &DeletedNamespace,
+) -> Result<(), PurgeError> {
     let all = store.queues().into_iter().map(|queue| queue.id);
     let queues: Arc<[FunctionId]> = all.filter(|id| id.namespace == deleted.name).collect();
     if queues.is_empty() {

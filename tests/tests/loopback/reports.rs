@@ -94,6 +94,22 @@ fn accepted_work_ends_with_a_pod_that_has_gone_while_no_gateway_was_running() ->
 }
 
 #[test]
+fn accepted_work_ends_with_a_pod_that_stays_terminating() -> Result<()> {
+    let app = accepting_pods(&[])?;
+    let gateway = app.gateway()?;
+    Producer::connect(&gateway, 1)?.send_all("task", 3)?;
+    let tasks = app.pods[0].wait_for_requests(1)?;
+
+    // The margin after the grace period has five seconds left.
+    let grace_end = chrono::Utc::now() - chrono::TimeDelta::seconds(25);
+    let mut terminating = app.pod_object(0);
+    terminating["metadata"]["deletionTimestamp"] = json!(grace_end.to_rfc3339());
+    app.api.add_object("pods", terminating);
+
+    wait_for_dead_letter(&gateway, &tasks[0], "pod app-1-0 was deleted")
+}
+
+#[test]
 fn an_attempt_ends_with_a_pod_that_leaves_its_connection_open() -> Result<()> {
     let settings = annotations(&json!({"HttpTimeout": 3600, "TimeoutRetries": []}));
     let app = ThreePods::deploy(settings, |_, _| {

@@ -13,10 +13,10 @@ use slimfaas_kube_objects::object::{BARE_POD, PodOwner, Uid};
 use slimfaas_kube_objects::pod::{PodFacts, Stage};
 use slimfaas_kube_objects::workload::Workload;
 use slimfaas_model::access::visibility::Trust;
-use slimfaas_platform::clock::Instant;
+use slimfaas_platform::clock::{self, Instant};
 
 use super::multi_map::MultiMap;
-use super::tracked_pod::{PortUse, ReadyAge, ResizeState, ThawCheck, TrackedPod};
+use super::tracked_pod::{PortUse, ReadyAge, ResizeState, Termination, ThawCheck, TrackedPod};
 use crate::readiness::ProbeResult;
 
 /// Time from a pod's readiness until all nodes route to it, which no API reports. It is twice the
@@ -26,6 +26,10 @@ pub(super) const ROUTING_DELAY: Duration = Duration::from_secs(2);
 /// Maximum wait for the port of a ready pod without a readiness probe. It leaves half of a call's
 /// default timeout for the start of the dependents.
 pub(super) const PORT_WAIT_MAX: Duration = Duration::from_secs(60);
+
+/// Time after its grace period for which a terminating pod may still run: its kubelet may have seen
+/// the deletion late, and clocks differ.
+pub(super) const TERMINATION_MARGIN: Duration = Duration::from_secs(30);
 
 /// The pods of all owners, with the results of their probes.
 #[derive(Default)]
@@ -39,7 +43,7 @@ pub(crate) struct PodIndex {
     without_ip: MultiMap<Arc<str>, Uid>,
     /// The time of the latest changes; `None` during the first lists.
     now: Option<Instant>,
-    /// The times at which pods reach their next [`ReadyAge`].
+    /// The times at which pods reach their next [`ReadyAge`] or [`Termination`].
     deadlines: BTreeSet<(Instant, Uid)>,
 }
 
@@ -65,6 +69,7 @@ impl PodIndex {
         if pod.facts.is_routable() && !was_routable {
             self.note_ready(&mut pod);
         }
+        self.note_termination(&mut pod);
         self.by_uid.insert(uid, Box::new(pod));
     }
 
@@ -94,6 +99,10 @@ impl PodIndex {
         let pod = *self.by_uid.remove(uid)?;
         let facts = &pod.facts;
 
+        // A grace period can last for years, so its deadline must not outlive the pod.
+        if let Termination::Due(deadline) = pod.termination {
+            self.deadlines.remove(&(deadline, Uid::clone(uid)));
+        }
         self.without_ip.remove(&facts.namespace, uid);
         self.by_owner.remove(&facts.owner, uid);
         self.by_digest
@@ -112,6 +121,24 @@ impl PodIndex {
         }
     }
 
+    /// Starts the deadline of a pod that is being deleted.
+    fn note_termination(&mut self, pod: &mut TrackedPod) {
+        let Some(grace_end) = pod.facts.terminating_until else {
+            return;
+        };
+
+        let since_epoch = |seconds: i64| Duration::from_secs(seconds.try_into().unwrap_or(0));
+        let end = since_epoch(grace_end) + TERMINATION_MARGIN;
+        let remaining = end.saturating_sub(since_epoch(clock::utc().timestamp()));
+        if remaining.is_zero() {
+            pod.termination = Termination::Overdue;
+        } else if let Some(deadline) = clock::now().checked_add(remaining) {
+            pod.termination = Termination::Due(deadline);
+            self.deadlines
+                .insert((deadline, Uid::clone(&pod.facts.uid)));
+        }
+    }
+
     /// Sets the time of the changes that follow, and returns the owners whose pods have reached
     /// a deadline. Pods that were ready before the first call count as ready for long.
     pub(super) fn advance(&mut self, now: Instant) -> Vec<PodOwner> {
@@ -123,6 +150,9 @@ impl PodIndex {
         {
             if let Some(pod) = self.by_uid.get_mut(&uid) {
                 pod.ready_age = age_at(pod.ready_age, now);
+                if matches!(pod.termination, Termination::Due(deadline) if deadline <= now) {
+                    pod.termination = Termination::Overdue;
+                }
                 owners.push(pod.facts.owner.clone());
             }
         }

@@ -21,7 +21,7 @@ use slimfaas_registry::Registry;
 use slimfaas_registry::pod::{PodState, ThawStatus};
 use slimfaas_registry::view::{Address, BaseUrl, Function};
 
-use super::pods::{PORT_WAIT_MAX, ROUTING_DELAY, digest};
+use super::pods::{PORT_WAIT_MAX, ROUTING_DELAY, TERMINATION_MARGIN, digest};
 use super::*;
 use crate::readiness::{InitialDelay, ProbeState};
 use slimfaas_ebpf::identity::workload_digest;
@@ -282,6 +282,31 @@ fn pod_without_a_listener_is_not_ready() {
     ending.stage = Stage::Terminating;
     index.put_pod(ending);
     assert_eq!(states(&index, "fib"), [PodState::Terminating]);
+}
+
+#[test]
+fn a_terminating_pod_ends_soon_after_its_grace_period_although_it_stays() {
+    let grace_period = std::time::Duration::from_secs(600);
+    let mut index = index();
+    index.put_workload(function("d", "fib"));
+    let mut pod = ready_pod("a", "ReplicaSet/fib-1", "10.0.0.1");
+    index.put_pod(pod.clone());
+    let pods = |index: &Index| reports::report(index, &id("fib")).unwrap().pods;
+    let running = pods(&index).remove(0);
+
+    pod.stage = Stage::Terminating;
+    pod.terminating_until = Some(clock::utc().timestamp() + 600);
+    index.put_pod(pod.clone());
+    index.advance(clock::now() + grace_period);
+    assert_eq!(running.find_end(&pods(&index)), None);
+
+    let affected = index.advance(clock::now() + grace_period + TERMINATION_MARGIN);
+    assert_eq!(affected, [Affected::workload(id("fib"))]);
+    assert!(running.find_end(&pods(&index)).is_some());
+
+    index.put_pod(pod);
+    index.pods.remove(&uid("a"));
+    assert_eq!(index.pods.next_deadline(), None);
 }
 
 /// A probe would thaw the pod if it is frozen.

@@ -49,6 +49,16 @@ pub(super) enum ThawCheck {
     Failed,
 }
 
+/// The wait for a terminating pod. On an unreachable node, its object outlasts any grace period.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Termination {
+    NotBegun,
+    /// The pod may finish its work until this time.
+    Due(Instant),
+    /// The pod's instance counts as ended.
+    Overdue,
+}
+
 pub(super) struct TrackedPod {
     pub(super) facts: PodFacts,
     /// The port that receives calls.
@@ -61,6 +71,7 @@ pub(super) struct TrackedPod {
     restarts_when_ready: Option<i32>,
     pub(super) resize: ResizeState,
     pub(super) thaw: ThawCheck,
+    pub(super) termination: Termination,
 }
 
 impl TrackedPod {
@@ -75,6 +86,7 @@ impl TrackedPod {
             restarts_when_ready: None,
             resize: ResizeState::default(),
             thaw: ThawCheck::Unneeded,
+            termination: Termination::NotBegun,
         };
 
         if let Some(former) = former {
@@ -163,7 +175,12 @@ impl TrackedPod {
 
     pub(super) fn instance(&self) -> PodInstance {
         let exits = self.facts.exits.as_ref();
-        let count = exits.map_or(0, |exits| exits.count);
+        let mut count = exits.map_or(0, |exits| exits.count);
+        // No kubelet reports the exit of an overdue pod.
+        if self.termination == Termination::Overdue {
+            count = count.saturating_add(1);
+        }
+
         PodInstance {
             id: stable_hash(&[self.facts.uid.as_bytes(), &count.to_be_bytes()]),
             last_exit: exits.and_then(|exits| exits.last.clone()),

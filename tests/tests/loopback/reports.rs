@@ -73,6 +73,28 @@ fn accepted_work_ends_with_its_pod_even_after_a_restart_of_the_gateway() -> Resu
 }
 
 #[test]
+fn work_that_a_restarted_container_has_accepted_outlasts_the_late_news_of_the_exit() -> Result<()> {
+    let app = accepting_pods(&[])?;
+    let gateway = app.gateway()?;
+    Producer::connect(&gateway, 1)?.send_all("task", 3)?;
+    let of_new_container = app.pods[0].wait_for_requests(1)?;
+    let of_old_container = app.pods[1].wait_for_requests(1)?;
+
+    let now = chrono::Utc::now();
+    for (index, exited_at) in [(0, now - chrono::TimeDelta::minutes(5)), (1, now)] {
+        let mut pod = app.killed_pod_object(index);
+        let exit = &mut pod["status"]["containerStatuses"][0]["lastState"]["terminated"];
+        exit["finishedAt"] = json!(exited_at.to_rfc3339());
+        app.api.add_object("pods", pod);
+    }
+    wait_for_dead_letter(&gateway, &of_old_container[0], "OOMKilled")?;
+
+    // Only now does the first task fail, and for another reason than the exit.
+    app.api.delete("pods", "0");
+    wait_for_dead_letter(&gateway, &of_new_container[0], "pod app-1-0 was deleted")
+}
+
+#[test]
 fn accepted_work_ends_with_a_pod_that_has_gone_while_no_gateway_was_running() -> Result<()> {
     let app = accepting_pods(&[])?;
     let mut gateway = app.gateway()?;

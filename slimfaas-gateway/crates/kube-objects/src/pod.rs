@@ -105,6 +105,8 @@ pub struct ContainerExits {
     pub count: i32,
     /// The reason and exit code of the last one, unless the kubelet has forgotten them.
     pub last: Option<Arc<str>>,
+    /// A time by which the last one had ended, in Unix milliseconds of its node's clock.
+    pub ended_by_ms: Option<u64>,
 }
 
 impl ContainerExits {
@@ -128,7 +130,15 @@ impl ContainerExits {
             let reason = exit.reason.as_deref().unwrap_or("Error");
             format!("{reason:.NAME_MAX$} (exit code {})", exit.exit_code).into()
         });
-        Some(Self { count, last })
+        // The API server drops the fraction of a second.
+        let finished_at = last_exit.and_then(|exit| exit.finished_at.as_ref());
+        let ended_by_ms =
+            finished_at.and_then(|time| u64::try_from((time.0.as_second() + 1) * 1000).ok());
+        Some(Self {
+            count,
+            last,
+            ended_by_ms,
+        })
     }
 }
 

@@ -428,6 +428,7 @@ fn next_instance(last_exit: Option<Arc<str>>) -> PodInstance {
     PodInstance {
         id: NEXT_ID.fetch_add(1, Ordering::Relaxed),
         last_exit,
+        since_ms: None,
     }
 }
 

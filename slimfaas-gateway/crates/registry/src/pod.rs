@@ -45,10 +45,13 @@ impl Pod {
 
         let pod = Arc::clone(&self.name);
         let restarted = with_same_name.find(|pod| pod.state != PodState::Terminating);
-        match restarted.and_then(|pod| pod.instance.last_exit.clone()) {
-            Some(exit) => Some(PodEnd::Exited { pod, exit }),
-            None => Some(PodEnd::Removed { pod }),
+        if let Some(restarted) = restarted
+            && let Some(exit) = restarted.instance.last_exit.clone()
+        {
+            let next = restarted.instance.clone();
+            return Some(PodEnd::Exited { pod, exit, next });
         }
+        Some(PodEnd::Removed { pod })
     }
 }
 
@@ -62,6 +65,8 @@ pub enum PodEnd {
         pod: Arc<str>,
         /// The [`PodInstance::last_exit`] of the next instance.
         exit: Arc<str>,
+        /// The instance that the pod has now.
+        next: PodInstance,
     },
     /// The pod no longer exists, or has failed for good.
     #[error("pod {pod} was deleted or evicted")]
@@ -79,6 +84,9 @@ pub struct PodInstance {
     pub id: u64,
     /// The end of the previous run, such as `OOMKilled (exit code 137)`.
     pub last_exit: Option<Arc<str>>,
+    /// A time by which the previous run had ended, in Unix milliseconds, if the orchestrator may
+    /// have reported that end late.
+    pub since_ms: Option<u64>,
 }
 
 /// The lifecycle state of a pod.

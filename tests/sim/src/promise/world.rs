@@ -590,6 +590,7 @@ impl QueueWorld {
                     function: function.clone(),
                     pod: self.gateways[0].node,
                     reason: "deleted".to_owned(),
+                    successor: None,
                 })?;
                 self.propose(Command::Released(function))
             }

@@ -125,6 +125,7 @@ mod tests {
                 instance: PodInstance {
                     id: 1,
                     last_exit: None,
+                    since_ms: None,
                 },
                 state: PodState::Terminating,
                 message: None,

@@ -20,13 +20,13 @@ use slimfaas_proxy::headers::{self, ATTEMPT, ELEMENT_ID, PROVENANCE, TRY_NUMBER}
 use slimfaas_proxy::queued::{Content, Delivered, Delivery, DeliveryDenied, ResponsePart};
 use slimfaas_proxy::slot::{CallAttempt, Slot};
 use slimfaas_registry::Registry;
-use slimfaas_registry::pod::{POD_END_GRACE, Pod};
+use slimfaas_registry::pod::{POD_END_GRACE, Pod, PodEnd};
 use slimfaas_registry::usage::{QueueCounts, StoreStanding};
 use slimfaas_registry::view::Function;
 use slimfaas_registry::wake::Wake;
 use slimfaas_store::bodies::{Bodies, Missing};
 use slimfaas_store::state::queue::call::{CallResponse, ResponseContent};
-use slimfaas_store::state::queue::command::{Assignment, Command, Reply};
+use slimfaas_store::state::queue::command::{Assignment, Command, PodSuccessor, Reply};
 use slimfaas_store::state::queue::function::FunctionQueue;
 use slimfaas_store::state::queue::request::AttemptEnd;
 use slimfaas_store::status::{MemberStatus, ProblemKind, StoreProblem};
@@ -752,9 +752,20 @@ async fn propose_pod_end(store: Store, registry: Arc<Registry>, function: Functi
                 function: function.clone(),
                 pod: pod.instance.id,
                 reason: end.to_string(),
+                successor: successor(&end),
             };
             propose(&store, command).await;
         }
+    }
+}
+
+fn successor(end: &PodEnd) -> Option<PodSuccessor> {
+    match end {
+        PodEnd::Exited { next, .. } => Some(PodSuccessor {
+            pod: next.id,
+            since_ms: next.since_ms?,
+        }),
+        PodEnd::Removed { .. } => None,
     }
 }
 
@@ -774,6 +785,7 @@ async fn propose_missing_pod(
         function,
         pod,
         reason: "the pod ended while no gateway was running".to_owned(),
+        successor: None,
     };
     propose(&store, command).await;
 }

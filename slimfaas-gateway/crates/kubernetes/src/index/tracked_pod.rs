@@ -184,6 +184,7 @@ impl TrackedPod {
         PodInstance {
             id: stable_hash(&[self.facts.uid.as_bytes(), &count.to_be_bytes()]),
             last_exit: exits.and_then(|exits| exits.last.clone()),
+            since_ms: exits.and_then(|exits| exits.ended_by_ms),
         }
     }
 

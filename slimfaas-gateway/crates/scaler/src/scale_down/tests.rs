@@ -124,6 +124,7 @@ impl TestCluster {
             instance: PodInstance {
                 id: number,
                 last_exit: None,
+                since_ms: None,
             },
             state: state.clone(),
             message: None,

@@ -21,7 +21,9 @@ use crate::state::queue::call::{
     CallOptions, CallResponse, CallbackTarget, DropReason, IdempotencyKey, ResponseContent,
     ResultRetention, Start,
 };
-use crate::state::queue::command::{Command, Enqueue, NewCall, QueueQuota, ScheduledWork};
+use crate::state::queue::command::{
+    Command, Enqueue, NewCall, PodSuccessor, QueueQuota, ScheduledWork,
+};
 use crate::state::queue::plan::{DUE_MAX, REQUEST_OVERHEAD_BYTES};
 use crate::state::queue::request::{
     ATTEMPTS_KEPT, AttemptEnd, LogPosition, PeerRun, Policy, ReportedOutcome,
@@ -356,6 +358,16 @@ fn attempts(log: &mut ScenarioLog) {
         function: function("ends"),
         pod: 1,
         reason: "evicted".to_owned(),
+        successor: Some(PodSuccessor {
+            pod: 2,
+            since_ms: 0,
+        }),
+    }]);
+    log.entry([Command::PodEnded {
+        function: function("ends"),
+        pod: 2,
+        reason: "evicted".to_owned(),
+        successor: None,
     }]);
 
     let delays_ms = [vec![0; ATTEMPTS_KEPT], vec![DELAY_MS]].concat();

@@ -192,7 +192,22 @@ tagged! {
             pod: u64,
             /// Description of the pod's end, for the history of each call.
             reason: String as error_text,
+            /// The instance that has followed it at the same address.
+            successor: Option<PodSuccessor>,
         } = 34,
+    }
+}
+
+record! {
+    /// A restarted container. It may accept calls before the gateways learn of the restart, and they
+    /// attribute those to its predecessor.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct PodSuccessor {
+        /// Id of the new instance.
+        pub pod: u64,
+        /// Attempts that started at this time or later cannot have reached the predecessor. In Unix
+        /// milliseconds.
+        pub since_ms: u64,
     }
 }
 

@@ -209,7 +209,8 @@ impl Queue {
                 function,
                 pod,
                 reason,
-            } => self.end_attempts_of_pod(txn, &function, pod, &reason),
+                successor,
+            } => self.end_attempts_of_pod(txn, &function, pod, &reason, successor),
 
             Command::Due => self.run_due_timers(txn),
             Command::PeerUp(peer) => self.peer_up(txn, peer),

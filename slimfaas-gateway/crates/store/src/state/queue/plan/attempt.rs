@@ -6,7 +6,7 @@ use slimfaas_model::queue::delivery;
 
 use super::{Queue, Txn, index};
 use crate::state::queue::call::{CallOutcome, CallResponse};
-use crate::state::queue::command::{Assignment, Reply, StateEffect};
+use crate::state::queue::command::{Assignment, PodSuccessor, Reply, StateEffect};
 use crate::state::queue::function::FunctionQueue;
 use crate::state::queue::request::{
     AttemptEnd, AttemptKind, AttemptRecord, PeerRun, QueuedRequest, ReportedOutcome, RequestPhase,
@@ -128,13 +128,15 @@ impl Queue {
         Ok(Reply::Done)
     }
 
-    /// Fails the attempts that await a report from a pod instance that has ended.
+    /// Fails the attempts that await a report from a pod instance that has ended. Those that started
+    /// after its end await the report of its `successor` instead.
     pub(super) fn end_attempts_of_pod(
         &mut self,
         txn: &mut Txn<'_, impl Tables>,
         function: &FunctionId,
         pod: u64,
         reason: &str,
+        successor: Option<PodSuccessor>,
     ) -> Result<Reply> {
         let Some(function) = self.number_of(function) else {
             return Ok(Reply::Changed {
@@ -145,9 +147,21 @@ impl Queue {
 
         for count in 0..ENDED_WITH_POD_MAX {
             let first = index::first_under(txn.tables, StateTable::Accepted, &pair(function, pod))?;
-            let Some((id, queued)) = first else {
+            let Some((id, mut queued)) = first else {
                 return Ok(Reply::Changed { count, more: false });
             };
+
+            if let Some(successor) = successor
+                && let Some((_, started_ms)) = queued.active_attempt()
+                && started_ms >= successor.since_ms.saturating_add(self.meta.ahead_ms)
+            {
+                let phase = queued.phase;
+                let report_due_ms = queued.timer_ms;
+                self.leave_phase(txn, &mut queued)?;
+                queued.accepted_by = Some(successor.pod);
+                self.enter_phase(txn, id, &mut queued, phase, report_due_ms)?;
+                continue;
+            }
 
             txn.revoke_attempt(id, &queued);
             let end = AttemptEnd::PodEnded(reason.to_owned());

@@ -11,6 +11,7 @@ use crate::state::queue::call::{
     ResultRetention, Start,
 };
 use crate::state::queue::command::NewCall;
+use crate::state::queue::command::PodSuccessor;
 
 /// The result of a command that starts or releases nothing.
 const NONE: [u8; 0] = [];
@@ -363,6 +364,7 @@ fn the_end_of_a_pod_fails_only_its_own_attempts_and_a_late_success_counts() {
         function: function("a"),
         pod: 7,
         reason: "evicted".to_owned(),
+        successor: None,
     };
 
     assert_eq!(machine.started(0, ended.clone()), [4]);
@@ -372,6 +374,39 @@ fn the_end_of_a_pod_fails_only_its_own_attempts_and_a_late_success_counts() {
 
     machine.apply(0, report(1, ReportedOutcome::AnonymousSuccess));
     assert_eq!(machine.outcome(1), Some(CallOutcome::Succeeded));
+}
+
+#[test]
+fn an_attempt_that_started_after_an_exit_ends_only_with_the_next_instance() {
+    let mut machine = machine(3);
+    machine.apply(0, Command::ClockAhead(50));
+    for (number, now_ms) in [(1, 149), (2, 150)] {
+        machine.apply(now_ms, submit(number, kept()));
+        let accepted = Command::Complete {
+            id: id(number),
+            attempt: 1,
+            end: AttemptEnd::AcceptedBy(7),
+        };
+        machine.apply(now_ms, accepted);
+    }
+    let ended = |pod, successor| Command::PodEnded {
+        function: function("a"),
+        pod,
+        reason: "exited".to_owned(),
+        successor,
+    };
+
+    let successor = PodSuccessor {
+        pod: 8,
+        since_ms: 100,
+    };
+    machine.apply(200, ended(7, Some(successor)));
+    assert_eq!(machine.of("a").waiting, 1);
+    let kept = queued_request(&machine.tables, id(2)).unwrap().unwrap();
+    assert_eq!((kept.accepted_by, kept.timer_ms), (Some(8), Some(1150)));
+
+    machine.apply(200, ended(8, None));
+    assert_eq!(machine.of("a").waiting, 2);
 }
 
 #[test]

@@ -94,9 +94,10 @@ async fn purge(
     deleted: &DeletedNamespace,
 ) -> Result<(), PurgeError> {
     store.catch_up(STORE_TIMEOUT).await?;
-
-    // Jobs go first, since deleting a run queues its callback.
     purge_jobs(store, orchestrator, deleted).await?;
+
+    // Deleting a run queues its callback, and a follower may get the reply before it has that entry.
+    store.catch_up(STORE_TIMEOUT).await?;
     purge_queues(store, orchestrator, deleted).await
 }
 
@@ -185,11 +186,11 @@ async fn purge_queues(
     Ok(())
 }
 
-/// Deletes the requests and dead letters that were stored before a log time. Returns their number.
+/// Deletes the requests and dead letters that were stored until a log time. Returns their number.
 async fn delete_requests(
     store: &Store,
     queues: &Arc<[FunctionId]>,
-    before_ms: u64,
+    until_ms: u64,
 ) -> Result<u64, StoreError> {
     let mut deleted = 0;
     let mut next_page = Some(RequestId([0; 16]));
@@ -200,7 +201,7 @@ async fn delete_requests(
         let (mut page, next) = store.read_async(read).await?;
         next_page = next;
 
-        page.retain(|record| record.queued.enqueued_ms < before_ms);
+        page.retain(|record| record.queued.enqueued_ms <= until_ms);
         if !page.is_empty() {
             let ids = page.iter().map(|record| record.id).collect();
             deleted += repeat(store, Command::DeleteMany(ids)).await?;

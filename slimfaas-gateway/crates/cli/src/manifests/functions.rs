@@ -459,7 +459,10 @@ fn examine_eviction(object: &Value, function: &Function, findings: &mut Vec<Find
     let mut conflicts = function.plan.conflicts.iter();
     let loses_data = conflicts.any(|conflict| match conflict {
         // An eviction keeps the volume claims, and the data of a sealed server.
-        Conflict::LosesData(DataLoss::ClaimsDeleted | DataLoss::Sealed(_), _) => false,
+        Conflict::LosesData(
+            DataLoss::ClaimsDeleted | DataLoss::MissedBackups | DataLoss::Sealed(_),
+            _,
+        ) => false,
         Conflict::LosesData(..) => true,
         _ => false,
     });

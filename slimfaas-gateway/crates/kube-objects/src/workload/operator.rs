@@ -9,7 +9,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use slimfaas_config::annotations;
 use slimfaas_model::function::{FunctionId, WorkloadKind};
-use slimfaas_model::plan::{PodData, WorkloadLifecycle};
+use slimfaas_model::plan::{DataLoss, PodData, WorkloadLifecycle};
 use slimfaas_model::scaling::operator::{
     Controlled, FieldValue, NAME_PLACEHOLDER, OperatedPods, OperatorRow,
 };
@@ -108,7 +108,11 @@ impl Workload {
             workload.function = None;
         } else if let Some(function) = &mut workload.function {
             // The row declares that its patch keeps the data.
-            function.pod.data = PodData::Kept;
+            function.pod.data = if declares_backups(&manifest["spec"]) {
+                PodData::Lost(DataLoss::MissedBackups)
+            } else {
+                PodData::Kept
+            };
             function.pod.has_claim = true;
         }
 
@@ -175,6 +179,16 @@ impl Workload {
             .filter(|(key, _)| self.role_labels().contains(key))
             .all(|(key, value)| pod.labels.contains(key, value))
     }
+}
+
+/// Returns whether a `spec` configures one of CloudNativePG's three methods of backup.
+fn declares_backups(spec: &Value) -> bool {
+    let backup = &spec["backup"];
+    let mut plugins = spec["plugins"].as_array().into_iter().flatten();
+
+    backup["barmanObjectStore"].is_object()
+        || backup["volumeSnapshot"].is_object()
+        || plugins.any(|plugin| plugin["isWALArchiver"] == true && plugin["enabled"] != false)
 }
 
 fn is_true(status: &Value, name: &str) -> bool {

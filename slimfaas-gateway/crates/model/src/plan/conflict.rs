@@ -420,6 +420,9 @@ pub enum DataLoss {
     /// The next pod would start with an empty directory on the same volume.
     #[error("its data directory is named after the pod, whose name changes with each wake")]
     PodNameChanges,
+    /// The resource of an operator declares backups, of which the gateway sees nothing.
+    #[error("its backups fail while it is stopped, and a running backup does not delay a stop")]
+    MissedBackups,
     /// The kind of the workload suggests state.
     #[error("it is a StatefulSet without a volume claim")]
     NoClaim,
@@ -438,6 +441,7 @@ impl DataLoss {
             Self::ClaimsDeleted => "set persistentVolumeClaimRetentionPolicy.whenScaled to Retain",
             Self::NeverSaved(_) => "add --appendonly yes",
             Self::PodNameChanges => "set hostname in the pod template",
+            Self::MissedBackups => "remove the backups from its spec",
             Self::TooManyVolumes => "remove some",
             _ => "put the data on a volume claim",
         }
@@ -447,6 +451,7 @@ impl DataLoss {
     fn consent(&self) -> &'static str {
         match self {
             Self::Sealed(_) => "confirm that it has auto-unseal",
+            Self::MissedBackups => "put an Awake period around them and confirm that",
             _ => "accept the loss",
         }
     }

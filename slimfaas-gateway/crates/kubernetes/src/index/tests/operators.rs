@@ -21,13 +21,20 @@ fn resource(mut row: Value, mut object: Value) -> Workload {
 }
 
 fn with_pods(annotations: &Value) -> Workload {
+    with_pods_and_spec(annotations, &json!({}))
+}
+
+fn with_pods_and_spec(annotations: &Value, spec: &Value) -> Workload {
     let row = json!({
         "stop": {"annotation": "a.io/sleep", "value": "on"},
         "readyCondition": "Ready",
         "pods": {"labels": {"db": "{name}"}, "ports": {"sql": 5000}},
         "roleLabels": ["role"],
     });
-    resource(row, json!({"metadata": {"annotations": annotations}}))
+    resource(
+        row,
+        json!({"metadata": {"annotations": annotations}, "spec": spec}),
+    )
 }
 
 fn with_workload(size: u32, annotations: &Value) -> Workload {
@@ -63,6 +70,33 @@ fn a_resource_with_pods_is_a_member_unless_it_opts_out() {
         index.put_workload(with_pods(&annotations));
         let report = index.report(&id("db"));
         assert_eq!(report.map(|report| report.replicas_requested), expected);
+    }
+}
+
+#[test]
+fn a_resource_with_backups_stays_up_until_its_owner_consents() {
+    let mut index = index_with_group();
+
+    for (spec, has_backups) in [
+        (json!({"backup": {"barmanObjectStore": {}}}), true),
+        (json!({"backup": {"target": "prefer-standby"}}), false),
+        (json!({"backup": {"volumeSnapshot": {}}}), true),
+        (json!({"plugins": [{}, {"isWALArchiver": true}]}), true),
+        (
+            json!({"plugins": [{"isWALArchiver": true, "enabled": false}]}),
+            false,
+        ),
+        (json!({"plugins": [{"name": "other"}]}), false),
+    ] {
+        for consents in [false, true] {
+            let annotations = json!({"SlimFaas/SafeToStop": consents.to_string()});
+            index.put_workload(with_pods_and_spec(&annotations, &spec));
+
+            let plan = index.plan(&id("db")).unwrap();
+            let is_harmful = plan.sleep.scale_to_zero == ScaleToZero::Harmful;
+            assert_eq!(is_harmful, has_backups && !consents, "{spec}");
+            assert_eq!(plan.accepted_loss.is_some(), has_backups && consents);
+        }
     }
 }
 

@@ -186,6 +186,41 @@ mod tests {
     }
 
     #[test]
+    fn finds_the_services_of_a_configuration_that_is_too_large_to_read() {
+        let mut webhooks: Vec<Value> = (0..1000)
+            .map(|number| {
+                let service =
+                    json!({"namespace": "shop", "name": "policy", "path": format!("/{number}")});
+                json!({
+                    "admissionReviewVersions": ["v1", "url"],
+                    "clientConfig": {"caBundle": "x".repeat(2000), "service": service},
+                    "objectSelector": {"matchLabels": {"url": "https://label.shop"}},
+                })
+            })
+            .collect();
+        webhooks.push(json!({
+            "clientConfig": {"caBundle": "x".repeat(100_000), "url": "https://last.shop.svc/a,b"},
+        }));
+        let object = json!({"metadata": {"uid": "1", "name": "one"}, "webhooks": webhooks});
+
+        let facts = ExtensionFacts::of(ExtensionKind::MutatingWebhooks, outlined(&object));
+
+        let last = CalledService::Named(FunctionId::new("shop", "last"));
+        assert_eq!(facts.unwrap().services, [policy_service(), last].into());
+    }
+
+    #[test]
+    fn the_outline_of_a_configuration_has_a_bounded_size() {
+        let webhooks: Vec<Value> = (0..10_000)
+            .map(|number| json!({"clientConfig": {"url": format!("https://{number}.shop")}}))
+            .collect();
+
+        let outline: DynamicObject = outlined(&json!({"metadata": {}, "webhooks": webhooks}));
+
+        assert!((10_000..20_000).contains(&outline.data.to_string().len()));
+    }
+
+    #[test]
     fn finds_the_service_in_the_url_of_a_webhook() {
         for (url, is_found) in [
             ("https://policy.shop:8443", true),

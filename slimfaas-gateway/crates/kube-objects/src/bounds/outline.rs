@@ -1,5 +1,7 @@
 //! Extracts the outline from the JSON of an object of any size, in constant memory. Pure.
 
+use std::collections::BTreeSet;
+
 use serde_json::{Map, Value, json};
 use slimfaas_config::annotations::is_ours;
 
@@ -90,7 +92,7 @@ impl SettingFinder {
         let fits = self.kept_bytes + self.entry.len() < SETTINGS_BYTES_MAX;
         if fits
             && field == Some("annotations")
-            && let Some(Value::Object(mut setting)) = self.parse_entry()
+            && let Some(Value::Object(mut setting)) = parse_entry(&self.entry)
         {
             self.kept_bytes += self.entry.len();
             self.kept.append(&mut setting);
@@ -98,11 +100,67 @@ impl SettingFinder {
             self.has_omitted = true;
         }
     }
+}
 
-    fn parse_entry(&self) -> Option<Value> {
-        let (_mark, entry) = self.entry.split_last()?;
-        parse_json(&format!("{{{}}}", str::from_utf8(entry).ok()?))
+/// Nesting of the fields of a `clientConfig` in a webhook configuration.
+const CLIENT_CONFIG_DEPTH: usize = 4;
+
+/// Maximum length of the JSON of all webhooks that an outline keeps.
+const WEBHOOKS_BYTES_MAX: usize = 16 << 10;
+
+/// Finds the `service` or `url` of each webhook, between rules and certificates of any size.
+#[derive(Default)]
+struct WebhookFinder {
+    /// The start of the key and the value that are being read.
+    entry: Vec<u8>,
+    /// The JSON of each distinct webhook, reduced to its destination.
+    kept: BTreeSet<String>,
+    kept_bytes: usize,
+}
+
+impl WebhookFinder {
+    /// Reads a `run` within the field `webhooks`, which begins at `depth` and ends with `mark`.
+    fn scan(&mut self, depth: usize, run: &[u8], mark: Option<u8>) {
+        if depth < CLIENT_CONFIG_DEPTH {
+            self.entry.clear();
+            return;
+        }
+
+        let room = WEBHOOKS_BYTES_MAX.saturating_sub(self.entry.len());
+        self.entry.extend_from_slice(&run[..run.len().min(room)]);
+        if depth > CLIENT_CONFIG_DEPTH || !matches!(mark, Some(b',' | b'}')) {
+            return;
+        }
+
+        if let Some(webhook) = self.reduced_webhook()
+            && self.kept_bytes + webhook.len() <= WEBHOOKS_BYTES_MAX
+            && !self.kept.contains(&webhook)
+        {
+            self.kept_bytes += webhook.len();
+            self.kept.insert(webhook);
+        }
+        self.entry.clear();
     }
+
+    fn reduced_webhook(&self) -> Option<String> {
+        let key = self.entry.split(|byte| *byte == b'"').nth(1)?;
+        if key != b"service" && key != b"url" {
+            return None;
+        }
+
+        let mut config = parse_entry(&self.entry)?;
+        // Many webhooks differ only in their paths.
+        if let Some(Value::Object(service)) = config.get_mut("service") {
+            service.remove("path");
+        }
+        Some(json!({"clientConfig": config}).to_string())
+    }
+}
+
+/// Parses a key with its value and the mark after it, as an object.
+fn parse_entry(entry: &[u8]) -> Option<Value> {
+    let (_mark, entry) = entry.split_last()?;
+    parse_json(&format!("{{{}}}", str::from_utf8(entry).ok()?))
 }
 
 #[derive(Default)]
@@ -113,6 +171,8 @@ pub(super) struct OutlineBuilder {
     /// The start of the key or the value that is being read.
     text: Vec<u8>,
     settings: SettingFinder,
+    is_in_webhooks: bool,
+    webhooks: WebhookFinder,
     outline: Value,
 }
 
@@ -132,11 +192,16 @@ impl OutlineBuilder {
                 self.settings.entry.clear();
             }
 
+            if self.is_in_webhooks {
+                self.webhooks.scan(depth, run, mark);
+            }
+
             let room = self.text_bytes_max().saturating_sub(self.text.len());
             self.text.extend_from_slice(&run[..run.len().min(room)]);
 
             match (depth, mark) {
                 (1, Some(b':')) => {
+                    self.is_in_webhooks = self.is_key("webhooks");
                     self.section = SECTIONS.iter().find(|section| self.is_key(section.name));
                 }
                 (2, Some(b':')) => self.begin_field(),
@@ -203,6 +268,11 @@ impl OutlineBuilder {
         } else {
             json!("")
         };
+
+        if !self.webhooks.kept.is_empty() {
+            let webhooks = self.webhooks.kept.iter();
+            self.outline["webhooks"] = webhooks.filter_map(|text| parse_json(text)).collect();
+        }
         self.outline.to_string()
     }
 }

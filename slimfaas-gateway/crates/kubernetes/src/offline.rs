@@ -123,7 +123,9 @@ impl OfflineIndex {
             workloads,
             ..
         } = &self.index;
-        let (_, conflict) = policies.first_cut_off(workloads, id, ports, &[caller])?;
+        let (_, conflict) = policies
+            .cut_off_callers(workloads, id, ports, &[caller])
+            .pop()?;
         Some(conflict)
     }
 

@@ -505,7 +505,7 @@ impl SwitchWorker {
 
         let unix_now = clock::utc().timestamp();
         let examined = state.callers.examine(&index, function, now, unix_now);
-        state.cut_off_caller = examined.cut_off;
+        state.cut_off_callers = examined.cut_off;
         state.recorded_callers = examined.to_record;
         examined.conflict
     }

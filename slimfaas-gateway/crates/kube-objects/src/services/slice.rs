@@ -35,11 +35,11 @@ const CLOSING: &str = "slimfaas.io/closing";
 const READY_PODS: &str = "slimfaas.io/ready-pods";
 const HOLDS_OUTSIDERS: &str = "slimfaas.io/holds-outsiders";
 const CALLERS: &str = "slimfaas.io/callers";
-const CUT_OFF_CALLER: &str = "slimfaas.io/cut-off-caller";
+const CUT_OFF_CALLERS: &str = "slimfaas.io/cut-off-callers";
 
 /// Maximum number of endpoints, and of ready pods, in a slice. A tenant may have written it.
 pub const ENDPOINTS_MAX: usize = 16;
-/// Maximum number of callers in a slice.
+/// Maximum number of callers in each list of a slice.
 pub const RECORDED_CALLERS_MAX: usize = 16;
 
 /// The content of one slice.
@@ -79,8 +79,9 @@ pub struct ServiceSlice {
     /// The function's known callers that a policy restricts. A new gateway could not learn them
     /// during a sleep. None has a comma in its name.
     pub callers: Vec<FunctionId>,
-    /// The caller that keeps the function up, because it could not wake it.
-    pub cut_off_caller: Option<CutOffCaller>,
+    /// The callers that keep the function up, because they could not wake it. None has a comma in
+    /// its name.
+    pub cut_off_callers: Vec<CutOffCaller>,
 }
 
 /// A caller that counts even without a pod, as between the runs of a daily Job.
@@ -152,7 +153,7 @@ impl ServiceSlice {
             ready_pods: Vec::new(),
             holds_outsiders: false,
             callers: Vec::new(),
-            cut_off_caller: None,
+            cut_off_callers: Vec::new(),
         }
     }
 
@@ -185,7 +186,7 @@ impl ServiceSlice {
             ready_pods: read_list(object, READY_PODS, ENDPOINTS_MAX),
             holds_outsiders: annotation(object, HOLDS_OUTSIDERS).is_some(),
             callers: read_callers(object),
-            cut_off_caller: read_cut_off_caller(object),
+            cut_off_callers: read_cut_off_callers(object),
         })
     }
 
@@ -245,6 +246,10 @@ impl ServiceSlice {
 
     fn annotations(&self) -> BTreeMap<&'static str, String> {
         let pod_ports = self.ports.iter().filter_map(|port| port.pod_port);
+        let cut_off_callers = self
+            .cut_off_callers
+            .iter()
+            .map(|CutOffCaller { id, until }| format!("{id} until {until}"));
         let mut annotations = BTreeMap::from([
             (FUNCTION, self.function.name.to_string()),
             (POD_PORTS, write_list(pod_ports)),
@@ -256,6 +261,7 @@ impl ServiceSlice {
             (OPERATOR_PORTS, write_list(self.operator_ports.iter())),
             (READY_PODS, write_list(self.ready_pods.iter())),
             (CALLERS, write_list(self.callers.iter())),
+            (CUT_OFF_CALLERS, write_list(cut_off_callers)),
         ]);
         annotations.retain(|_, text| !text.is_empty());
 
@@ -270,9 +276,6 @@ impl ServiceSlice {
         }
         if let SliceMode::Closing(id) = self.mode {
             annotations.insert(CLOSING, id.to_string());
-        }
-        if let Some(CutOffCaller { id, until }) = &self.cut_off_caller {
-            annotations.insert(CUT_OFF_CALLER, format!("{id} until {until}"));
         }
         annotations
     }
@@ -338,8 +341,15 @@ fn read_callers(object: &EndpointSlice) -> Vec<FunctionId> {
         .collect()
 }
 
-fn read_cut_off_caller(object: &EndpointSlice) -> Option<CutOffCaller> {
-    let text = object.annotations().get(CUT_OFF_CALLER)?;
+fn read_cut_off_callers(object: &EndpointSlice) -> Vec<CutOffCaller> {
+    let entries = read_list::<String>(object, CUT_OFF_CALLERS, RECORDED_CALLERS_MAX);
+    entries
+        .iter()
+        .filter_map(|entry| parse_cut_off_caller(entry))
+        .collect()
+}
+
+fn parse_cut_off_caller(text: &str) -> Option<CutOffCaller> {
     let (caller, until) = text.rsplit_once(" until ")?;
     Some(CutOffCaller {
         id: parse_caller(caller)?,
@@ -488,10 +498,10 @@ mod tests {
                 FunctionId::new("tools", "report"),
                 FunctionId::new("a", "b/c"),
             ],
-            cut_off_caller: Some(CutOffCaller {
-                id: FunctionId::new("tools", "report"),
+            cut_off_callers: Vec::from(["report", "backup"].map(|name| CutOffCaller {
+                id: FunctionId::new("tools", name),
                 until: 3600,
-            }),
+            })),
             ..ServiceSlice::new(&function, "orders-http", RoutePath::Switched, false)
         }
     }

@@ -514,18 +514,23 @@ impl NetworkPolicies {
         Ok(())
     }
 
-    /// Returns the first of the `callers` of a function that could not wake it by any of the `ports`
-    /// that it may use, with the reason.
-    pub(crate) fn first_cut_off<'a>(
+    /// Returns those of the `callers` of a function that could not wake it by any of the `ports`
+    /// that they may use, each with the reason.
+    pub(crate) fn cut_off_callers<'a>(
         &self,
         workloads: &WorkloadIndex,
         id: &FunctionId,
         ports: &BTreeSet<u16>,
         callers: &[&'a PolicyCaller],
-    ) -> Option<(&'a PolicyCaller, PolicyConflict)> {
-        let gateway = self.gateway.as_ref()?;
-        let workload = workloads.function_workload(id)?;
-        let spec = &workloads.parsed_function(id)?.spec;
+    ) -> Vec<(&'a PolicyCaller, PolicyConflict)> {
+        let (Some(gateway), Some(workload), Some(parsed)) = (
+            &self.gateway,
+            workloads.function_workload(id),
+            workloads.parsed_function(id),
+        ) else {
+            return Vec::new();
+        };
+        let spec = &parsed.spec;
         let target = template_party(workload);
 
         let mut callers = callers.to_vec();
@@ -540,16 +545,20 @@ impl NetworkPolicies {
             let of_port = self.steps_to_allow(party, target) + self.steps_to_allow(target, party);
             ports.len().min(PORTS_MAX) * of_port
         };
-        if callers.iter().map(steps).sum::<usize>() > CALLERS_STEPS_MAX {
-            let caller = callers.into_iter().max_by_key(steps)?;
+        if callers.iter().map(steps).sum::<usize>() > CALLERS_STEPS_MAX
+            && let Some(caller) = callers.iter().copied().max_by_key(steps)
+        {
             let namespace = caller.id.namespace.to_string();
-            return Some((caller, PolicyConflict::Unreadable(namespace)));
+            return vec![(caller, PolicyConflict::Unreadable(namespace))];
         }
 
-        callers.into_iter().find_map(|caller| {
-            let checked = self.check_caller(gateway, workload, spec, ports, caller);
-            Some((caller, checked.err()?))
-        })
+        callers
+            .into_iter()
+            .filter_map(|caller| {
+                let checked = self.check_caller(gateway, workload, spec, ports, caller);
+                Some((caller, checked.err()?))
+            })
+            .collect()
     }
 
     /// Checks that a caller, which has reached a port of the pods, could reach it by the gateways.

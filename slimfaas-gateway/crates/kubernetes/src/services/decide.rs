@@ -50,8 +50,8 @@ pub(super) struct SwitchedFunction {
     pub(super) callers: KnownCallers,
     /// Those of the callers that the slices should record.
     pub(super) recorded_callers: Vec<FunctionId>,
-    /// The caller that the slices should name as cut off.
-    pub(super) cut_off_caller: Option<CutOffCaller>,
+    /// The callers that the slices should name as cut off.
+    pub(super) cut_off_callers: Vec<CutOffCaller>,
 
     // Only the leader has the following.
     pub(super) switch: Option<Switch>,
@@ -376,7 +376,7 @@ impl SwitchedFunction {
         slice.operator_ports = frontend.operator_ports.to_vec();
         slice.includes_unready_pods = frontend.includes_unready_pods;
         slice.callers.clone_from(&self.recorded_callers);
-        slice.cut_off_caller.clone_from(&self.cut_off_caller);
+        slice.cut_off_callers.clone_from(&self.cut_off_callers);
 
         for port in &frontend.ports {
             if let Some(&number) = self.ports.get(&frontend.target(&facts.id, port)) {

@@ -226,8 +226,8 @@ pub(super) struct KnownCallers {
     outsider_seen_at: Option<Instant>,
     /// That time for each address outside of the networks in `SlimFaas/RelayedCallers`.
     unlisted_addresses: BTreeMap<IpAddr, Instant>,
-    /// The caller that the slices name as cut off, which this gateway may never have seen.
-    recorded_cut_off: Option<CutOffCaller>,
+    /// The callers that the slices name as cut off, which this gateway may never have seen.
+    recorded_cut_off: Vec<CutOffCaller>,
 }
 
 struct KnownCaller {
@@ -242,8 +242,8 @@ pub(super) struct ExaminedCallers {
     pub(super) conflict: Option<PolicyConflict>,
     /// The callers that must outlast a restart of the gateways.
     pub(super) to_record: Vec<FunctionId>,
-    /// The workload that the conflict is about, which must outlast it even without a pod.
-    pub(super) cut_off: Option<CutOffCaller>,
+    /// The workloads that could not wake it, which must outlast a restart even without a pod.
+    pub(super) cut_off: Vec<CutOffCaller>,
 }
 
 impl KnownCallers {
@@ -260,16 +260,22 @@ impl KnownCallers {
         let limit = function.spec.relayed_callers.limit();
         let unseen = self.unseen_cut_off(unix_now);
         let callers: Vec<_> = unseen.iter().chain(self.iter()).collect();
-        let cut_off = policies.first_cut_off(&index.workloads, &function.id, ports, &callers);
+        let cut_off = policies.cut_off_callers(&index.workloads, &function.id, ports, &callers);
 
         let is_restricted =
             |caller: &FunctionId| limit.is_some() || policies.restricts_egress(&caller.namespace);
-        let first = cut_off.as_ref().map(|(caller, _)| &caller.id);
+        let first = cut_off.first().map(|(caller, _)| &caller.id);
         let to_record = self.to_record(first, is_restricted);
-        let cut_off_record = first.and_then(|id| self.record_of(id, now, unix_now));
+        let mut cut_off_records: Vec<_> = cut_off
+            .iter()
+            .filter(|(caller, _)| !caller.id.name.contains(','))
+            .filter_map(|(caller, _)| self.record_of(&caller.id, now, unix_now))
+            .collect();
+        cut_off_records.sort_unstable_by(|one, other| one.id.cmp(&other.id));
+        cut_off_records.truncate(RECORDED_CALLERS_MAX);
 
         let admits_only_pods = limit.is_some_and(|list| list.networks.is_empty());
-        let conflict = match cut_off {
+        let conflict = match cut_off.into_iter().next() {
             Some((caller, cause)) => Some(PolicyConflict::CallerCutOff(
                 caller.id.clone(),
                 cause.into(),
@@ -285,45 +291,46 @@ impl KnownCallers {
         ExaminedCallers {
             conflict,
             to_record,
-            cut_off: cut_off_record,
+            cut_off: cut_off_records,
         }
     }
 
-    /// Takes over the caller that the `slices` name as cut off. A new leader may delete all slices
-    /// until the agents report, which says nothing about that caller.
+    /// Takes over the callers that the `slices` name as cut off. A new leader may delete all slices
+    /// until the agents report, which says nothing about those callers.
     pub(super) fn follow_slices(&mut self, slices: &BTreeMap<Uid, ServiceSlice>) {
         if !slices.is_empty() {
-            let mut slices = slices.values();
-            self.recorded_cut_off = slices.find_map(|slice| slice.cut_off_caller.clone());
+            let mut lists = slices.values().map(|slice| &slice.cut_off_callers);
+            let recorded = lists.find(|callers| !callers.is_empty());
+            self.recorded_cut_off = recorded.cloned().unwrap_or_default();
         }
     }
 
-    /// Returns the recorded caller, unless it has expired or is known. Only its next pod shows its
-    /// labels.
-    fn unseen_cut_off(&self, unix_now: i64) -> Option<PolicyCaller> {
-        let CutOffCaller { id, until } = self.recorded_cut_off.as_ref()?;
-        if *until <= unix_now || self.workloads.contains_key(id) {
-            return None;
-        }
-        Some(PolicyCaller {
-            id: id.clone(),
-            labels: CompactLabels::default(),
-            address: None,
-        })
+    /// Returns the recorded callers that have not expired and are not known. Only their next pods
+    /// show their labels.
+    fn unseen_cut_off(&self, unix_now: i64) -> Vec<PolicyCaller> {
+        self.recorded_cut_off
+            .iter()
+            .filter(|caller| unix_now < caller.until && !self.workloads.contains_key(&caller.id))
+            .map(|caller| PolicyCaller {
+                id: caller.id.clone(),
+                labels: CompactLabels::default(),
+                address: None,
+            })
+            .collect()
     }
 
     /// Describes a caller for the slices. Only a pod renews its time, so that restarts do not.
     fn record_of(&self, id: &FunctionId, now: Instant, unix_now: i64) -> Option<CutOffCaller> {
+        let recorded = self.recorded_cut_off.iter().find(|caller| caller.id == *id);
         let Some(known) = self.workloads.get(id) else {
-            return self.recorded_cut_off.clone();
+            return recorded.cloned();
         };
 
         let remaining = (known.seen_at + CALLER_LIFETIME).saturating_duration_since(now);
         let end = unix_now + remaining.as_secs().cast_signed();
 
         // The end varies by a second between passes, and would otherwise flap around a full hour.
-        if let Some(recorded) = &self.recorded_cut_off
-            && recorded.id == *id
+        if let Some(recorded) = recorded
             && recorded.until >= end
         {
             return Some(recorded.clone());
@@ -694,10 +701,10 @@ mod tests {
         (index, function)
     }
 
-    fn slices_with(cut_off_caller: Option<CutOffCaller>) -> BTreeMap<Uid, ServiceSlice> {
+    fn slices_with(callers: impl IntoIterator<Item = CutOffCaller>) -> BTreeMap<Uid, ServiceSlice> {
         let id = FunctionId::new("shop", "db");
         let slice = ServiceSlice {
-            cut_off_caller,
+            cut_off_callers: callers.into_iter().collect(),
             ..ServiceSlice::new(&id, "db", RoutePath::Switched, false)
         };
         [("slice".into(), slice)].into()
@@ -726,6 +733,51 @@ mod tests {
 
             let examined = restarted.examine(&index, &function, now, hours * 3600);
             assert_eq!(examined.conflict.is_some(), is_obstacle, "after {hours} h");
+            recorded = examined.cut_off;
+        }
+    }
+
+    #[test]
+    fn each_cut_off_caller_outlasts_a_restart_and_the_repair_of_another() {
+        let (mut index, function) = member("*");
+        let shop = json!({"matchLabels": {"kubernetes.io/metadata.name": "shop"}});
+        let limit_egress = |index: &mut Index, namespace: &str, allowed: &serde_json::Value| {
+            let policy = json!({
+                "metadata": {"namespace": namespace, "name": "egress", "uid": namespace},
+                "spec": {"podSelector": {}, "egress": [{"to": [{"namespaceSelector": allowed}]}]},
+            });
+            index
+                .policies
+                .put(PolicyFacts::of(decoded(&policy)).unwrap());
+        };
+        let jobs = ["audit", "tools"].map(|namespace| FunctionId::new(namespace, "report"));
+        for job in &jobs {
+            limit_egress(&mut index, &job.namespace, &shop);
+        }
+
+        let now = clock::now();
+        let reported = ReportedCallers {
+            workloads: jobs.clone().into(),
+            ..ReportedCallers::default()
+        };
+        let with_pods = |id: &FunctionId| {
+            Some(PolicyCaller {
+                id: id.clone(),
+                labels: CompactLabels::default(),
+                address: None,
+            })
+        };
+        let mut first = KnownCallers::default();
+        first.update(reported, with_pods, now);
+        let mut recorded = first.examine(&index, &function, now, 0).cut_off;
+
+        for (repaired, is_obstacle) in [("audit", true), ("tools", false)] {
+            let mut restarted = KnownCallers::default();
+            restarted.follow_slices(&slices_with(recorded));
+            limit_egress(&mut index, repaired, &json!({}));
+
+            let examined = restarted.examine(&index, &function, now, 3600);
+            assert_eq!(examined.conflict.is_some(), is_obstacle, "{repaired}");
             recorded = examined.cut_off;
         }
     }

@@ -571,8 +571,8 @@ fn obstacle_of_report(index: &Index) -> Option<PolicyConflict> {
         address: None,
     };
     let policies = &index.policies;
-    let found = policies.first_cut_off(&index.workloads, &db(), &[5432].into(), &[&report]);
-    found.map(|(_, conflict)| conflict)
+    let found = policies.cut_off_callers(&index.workloads, &db(), &[5432].into(), &[&report]);
+    found.into_iter().next().map(|(_, conflict)| conflict)
 }
 
 #[test]

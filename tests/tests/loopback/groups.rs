@@ -618,9 +618,6 @@ fn a_function_wakes_a_group_during_on_click_only_while_it_is_held() -> Result<()
 
 #[test]
 fn a_chain_of_calls_leads_through_a_function_that_is_awake_and_busy() -> Result<()> {
-    // The local mode does not identify the callers of a public path while its function is awake.
-    const PRIVATE: &str = r#"SlimFaas/PathsStartWithVisibility: "Private:/hello/front","#;
-
     for route in ["function", "async-function"] {
         let dir = Scratch::new("busy-chain")?;
         let [address, gate, answers] =
@@ -633,7 +630,7 @@ fn a_chain_of_calls_leads_through_a_function_that_is_awake_and_busy() -> Result<
             format!("(while sleep 0.2; do {curl}/function/web/hello/middle; done >{answers} &)");
         let gateway = start(&[
             function("front", &call_once, ""),
-            function("middle", &keep_calling, PRIVATE),
+            function("middle", &keep_calling, ""),
             member("web", &always("OnClick")),
         ])?;
         std::fs::write(&address, gateway.address.to_string())?;

@@ -27,7 +27,7 @@ use crate::client::timeouts::{
 };
 use crate::context::connection::Connection;
 use crate::context::gateway::Core;
-use crate::forward::tcp;
+use crate::forward::{recent_caller, tcp};
 use crate::serve::{Handlers, serve_request};
 use crate::wire::h2_limits::LimitedHttp2;
 
@@ -215,6 +215,10 @@ async fn serve_connection(
         if Box::pin(tcp::is_relayed(authorization, &function, &stream)).await {
             return Box::pin(tcp::relay(stream, &connection, authorization)).await;
         }
+    }
+
+    if gateway.origin_policy.is_local_mode() {
+        Box::pin(recent_caller::identify_local_caller(&connection)).await;
     }
 
     let response_rate_min = client_timeouts(&gateway.limits).response;

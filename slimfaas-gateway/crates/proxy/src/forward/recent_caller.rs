@@ -32,6 +32,24 @@ enum CallerKind {
     Visitor,
 }
 
+/// Identifies the process behind a new connection of the local mode, if any function has an
+/// `OnClick` period. That takes milliseconds, so it otherwise happens only on demand, and a chain of
+/// calls would end at a public function that is awake.
+pub(crate) async fn identify_local_caller(connection: &Connection) {
+    let has_on_click = connection
+        .gateway()
+        .registry
+        .view()
+        .iter()
+        .filter_map(|function| function.spec.schedule.as_ref())
+        .flat_map(|schedule| &schedule.periods)
+        .any(|period| period.mode == WakeMode::OnClick);
+
+    if has_on_click {
+        connection.workload().await;
+    }
+}
+
 /// Records one call of `target`.
 pub(crate) fn record(connection: &Connection, target: &Function) {
     if let CallerKind::Workload(caller) = identify(connection, target) {

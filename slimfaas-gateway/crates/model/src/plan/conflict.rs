@@ -437,11 +437,12 @@ impl DataLoss {
         match self {
             Self::NotPersisted { remedy, .. } => remedy,
             Self::EmbeddedDatabase(_) => "mount a claim at its directory, use a database server",
-            Self::Sealed(_) | Self::DevServer(_) => "opt out with SlimFaas/Function: \"false\"",
+            Self::Sealed(_) | Self::DevServer(_) | Self::MissedBackups => {
+                "opt out with SlimFaas/Function: \"false\""
+            }
             Self::ClaimsDeleted => "set persistentVolumeClaimRetentionPolicy.whenScaled to Retain",
             Self::NeverSaved(_) => "add --appendonly yes",
             Self::PodNameChanges => "set hostname in the pod template",
-            Self::MissedBackups => "remove the backups from its spec",
             Self::TooManyVolumes => "remove some",
             _ => "put the data on a volume claim",
         }

@@ -138,9 +138,7 @@ impl History {
         }
 
         let first = members.first()?;
-        let uses = members
-            .iter()
-            .filter_map(|member| self.published_use(member));
+        let mut uses = self.describe_published_uses(members).into_iter();
 
         if first.spec.group.is_none() {
             let mut overview = member_overview(first, &self.explain(first, ReasonDetail::Lasting));
@@ -151,6 +149,9 @@ impl History {
         }
 
         let mut group = self.describe_group(members, ReasonDetail::Lasting)?;
+        if let Some(text) = uses.next() {
+            group.reason += &format!(" {text}");
+        }
         group.advice.extend(uses);
         let summary = GroupSummary {
             name: group.name,
@@ -917,5 +918,36 @@ mod tests {
             let is_written = history.take_changed_namespaces().contains("staging");
             assert_eq!(is_written, request == shown);
         }
+    }
+
+    #[test]
+    fn the_published_reason_names_the_oldest_use_without_a_foreign_caller() {
+        let registry = Registry::new("slimfaas");
+        registry.put(member("db"));
+        registry.put(member("web"));
+        let members = registry.view().find_group("shop").unwrap();
+        let history = History::new(&registry, None, usize::MAX);
+        let decision = Decision {
+            group: Some(Arc::new(GroupDecision {
+                phase: GroupPhase::Awake,
+                reason: None,
+                awaited: Vec::new(),
+            })),
+            ..Decision::default()
+        };
+        for (member, opened_at) in members.iter().zip([2, 1]) {
+            let example = UseExample::new(UseState::Open, opened_at, "GET /feed", "bank/app");
+            member.live.examples.report_peers(Some(example));
+            member.live.publish_decision(decision.clone());
+            history.explained(&[(Arc::clone(member), decision.clone())], true);
+        }
+
+        history.publish_uses(true);
+
+        let text = history.summarize(&members).unwrap();
+        let summary: GroupSummary = serde_json::from_str(&text).unwrap();
+        let expected = "web is kept awake by GET /feed from another namespace";
+        assert!(summary.reason.contains(expected), "{text}");
+        assert!(summary.advice.last().unwrap().starts_with("db is kept"));
     }
 }

@@ -1,10 +1,12 @@
 //! Names the request or connection that keeps a function awake, in the status of its namespace.
 
+use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::Duration;
 
 use chrono::DateTime;
 use slimfaas_model::example::{UseExample, UseState};
+use slimfaas_model::function::FunctionId;
 use slimfaas_model::scaling::schedule::WakeMode;
 use slimfaas_registry::view::Function;
 use slimfaas_scaler::explain::present_example;
@@ -45,26 +47,35 @@ impl History {
         }
     }
 
-    /// Describes the use of a function for the status of its namespace. The text can be read later,
-    /// and names no other tenant.
-    pub(super) fn published_use(&self, function: &Function) -> Option<String> {
-        counted_example(function)?;
-        let mut example = self
-            .records
-            .lock()
-            .published_uses
-            .get(&function.id)?
-            .clone();
-        example.hide_foreign_caller(&function.id.namespace);
+    /// Describes the uses of `members` for the status of their namespace, the most relevant first.
+    pub(super) fn describe_published_uses(&self, members: &[Arc<Function>]) -> Vec<String> {
+        let mut uses = Vec::new();
+        for member in members {
+            if counted_example(member).is_some()
+                && let Some(example) = self.records.lock().published_uses.get(&member.id)
+            {
+                uses.push((&member.id, example.clone()));
+            }
+        }
 
-        let name = &function.id.name;
-        let client = example.client();
-        let at = DateTime::from_timestamp_millis(example.at.cast_signed())?.format("%F %R UTC");
-        Some(match example.state {
-            UseState::Open => format!("{name} is kept awake by {client}, open since {at}."),
-            UseState::Ended => format!("{name} was last used by {client}, as of {at}."),
-        })
+        uses.sort_by_key(|(_, example)| Reverse(example.relevance()));
+        uses.into_iter()
+            .filter_map(|(id, example)| describe_use(id, example))
+            .collect()
     }
+}
+
+/// Returns a sentence that can be read later, and names no other tenant.
+fn describe_use(function: &FunctionId, mut example: UseExample) -> Option<String> {
+    example.hide_foreign_caller(&function.namespace);
+
+    let name = &function.name;
+    let client = example.client();
+    let at = DateTime::from_timestamp_millis(example.at.cast_signed())?.format("%F %R UTC");
+    Some(match example.state {
+        UseState::Open => format!("{name} is kept awake by {client}, open since {at}."),
+        UseState::Ended => format!("{name} was last used by {client}, as of {at}."),
+    })
 }
 
 /// Returns the use of a function, if use decides whether it sleeps.

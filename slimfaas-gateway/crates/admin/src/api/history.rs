@@ -19,7 +19,7 @@ use slimfaas_scaler::{dependency_problems, explain, gitops};
 use super::access;
 use super::message::json;
 use super::state::Api;
-use crate::history::{History, views};
+use crate::history::views;
 use crate::merge::{self, CallCounters, GatewayReport};
 use crate::peers::StatusQuery;
 
@@ -156,7 +156,7 @@ fn describe(api: &Api, function: &Function) -> FunctionHistory {
     let mut explanation = history.explain(function, ReasonDetail::Requests);
     if explanation.until.is_some()
         && let Some(since) = explanation.since
-        && let Some(remedy) = History::remedy_for_function(function, since)
+        && let Some(remedy) = history.remedy_for_function(function, since)
     {
         explanation.text += &format!(" {remedy}");
     }

@@ -10,6 +10,7 @@ use slimfaas_model::failure::{FailureSeverity, StartFailure};
 use slimfaas_model::scaling::workload::Rollout;
 use slimfaas_model::spec::FunctionSpec;
 use slimfaas_orchestrator::ScaleError;
+use slimfaas_registry::decision::ReasonTerm;
 use slimfaas_registry::pod::PodState;
 use slimfaas_registry::view::Function;
 use slimfaas_scaler::decide::{Decision, Reason};
@@ -103,6 +104,9 @@ pub(super) struct FunctionRecord {
     /// Time of the last waking request that has an entry.
     #[serde(skip)]
     woken_at: u64,
+    /// Time of the last decision with a reason other than a running timeout, such as an open request.
+    #[serde(skip)]
+    kept_up_at: u64,
     #[serde(skip)]
     observation: Option<ScalerObservation>,
     #[serde(skip)]
@@ -214,6 +218,11 @@ impl FunctionRecord {
         self.last_failure.as_deref()
     }
 
+    /// Returns the time since which only its inactivity timeout has kept the function up.
+    pub(super) fn kept_up_at(&self) -> u64 {
+        self.kept_up_at
+    }
+
     /// Returns when the function entered its state (asleep, starting or up); `None` if before the
     /// first step.
     fn unchanged_since(&self) -> Option<u64> {
@@ -258,6 +267,10 @@ impl FunctionRecord {
             }
         }
 
+        let mut terms = decision.reasons.iter().map(|reason| reason.term);
+        if terms.any(|term| !matches!(term, ReasonTerm::Left(_))) {
+            self.kept_up_at = now;
+        }
         if current.ready > 0 {
             self.last_failure = None;
         }

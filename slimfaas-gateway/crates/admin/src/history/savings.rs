@@ -277,11 +277,24 @@ impl History {
 
     /// Returns the advice for a function outside of any group, if requests have kept it awake
     /// since the Unix time `awake_since_ms`. Such a function has no report.
-    pub(crate) fn remedy_for_function(function: &Function, awake_since_ms: u64) -> Option<String> {
+    pub(crate) fn remedy_for_function(
+        &self,
+        function: &Function,
+        awake_since_ms: u64,
+    ) -> Option<String> {
         let now = reading_time();
         let awake_for = Duration::from_millis(now.unix_millis.saturating_sub(awake_since_ms));
+
+        // One long request or a hold is no sign of a monitor.
+        let kept_up_at = self
+            .records
+            .lock()
+            .functions
+            .get(&function.id)?
+            .kept_up_at();
+        let renewed_for = Duration::from_millis(now.unix_millis.saturating_sub(kept_up_at));
         let timeout = function.live.planned().idle_timeout;
-        if awake_for < timeout.saturating_mul(causes::TIMEOUTS_OBSERVED_MIN) {
+        if awake_for.min(renewed_for) < timeout.saturating_mul(causes::TIMEOUTS_OBSERVED_MIN) {
             return None;
         }
 

@@ -12,6 +12,7 @@ use slimfaas_registry::decision::{
 use slimfaas_registry::listing::{Excess, ListState, Listing};
 use slimfaas_registry::pod::{Pod, PodState};
 use slimfaas_registry::{FunctionReport, Registry};
+use slimfaas_scaler::ScaleObserver;
 
 use super::*;
 
@@ -326,5 +327,28 @@ async fn the_savings_of_a_deleted_group_stay_in_the_total_but_not_in_a_tenants()
     ] {
         let report = history.report(&scope, 30, &*cluster);
         assert_eq!(report.removed.released.cpu_hours, cpu_hours);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn repeated_requests_get_the_advice_on_monitors_but_one_long_request_does_not() {
+    let minute = Duration::from_mins(1);
+    let _cluster = cluster();
+
+    for (term, has_advice) in [(ReasonTerm::Left(minute), true), (ReasonTerm::InUse, false)] {
+        let history = gateway(RunMode::Real, Some(Reason::Call));
+        let function = Arc::clone(&history.registry.view().functions()[0]);
+        let mut decision = Decision::clone(&function.live.decision());
+        decision.idle_timeout = 5 * minute;
+        decision.reasons[0].term = term;
+        function.live.publish_decision(decision.clone());
+        let awake_since_ms = clock::unix_millis();
+
+        sleep(60 * minute).await;
+        history.explained(&[(Arc::clone(&function), decision)], true);
+        sleep(9 * minute).await;
+
+        let advice = history.remedy_for_function(&function, awake_since_ms);
+        assert_eq!(advice.is_some(), has_advice, "{term:?}");
     }
 }

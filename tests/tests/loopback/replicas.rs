@@ -167,6 +167,32 @@ fn a_failing_replica_is_ejected_and_one_retry_hides_it() -> Result<()> {
 }
 
 #[test]
+fn the_history_counts_the_replicas_that_any_gateway_has_ejected() -> Result<()> {
+    // Each gateway sees another pod fail.
+    let app = ThreePods::deploy(json!({}), |pod, request| {
+        let fails = request.line().starts_with(&format!("GET /{pod} "));
+        status(if fails { 503 } else { 200 })
+    })?;
+    let gateways = app.gateways(2)?;
+    for (index, gateway) in gateways.iter().enumerate() {
+        for _ in 0..100 {
+            gateway.get(format!("/function/app/{index}"))?;
+        }
+    }
+
+    let head = format!(
+        "GET /status-function/app/history HTTP/1.1\r\nHost: h\r\nAuthorization: Bearer {TOKEN}\r\n\r\n"
+    );
+    for gateway in &gateways {
+        wait_until("both ejections are counted", LIMIT, || {
+            let history = client::request(gateway.address, &head)?.text();
+            Ok(history.contains("failing on 2 of 3 replicas"))
+        })?;
+    }
+    Ok(())
+}
+
+#[test]
 fn queued_calls_wait_for_busy_replicas_until_the_ejected_one_recovers() -> Result<()> {
     let has_recovered = Arc::new(AtomicBool::new(false));
     let works = Arc::clone(&has_recovered);

@@ -7,7 +7,9 @@
 //! `group` derives the state of a group, `last_wake` explains the time of its last wake, and
 //! `sleep_time` adds up the time that functions have slept. `published_uses` tells tenants which
 //! request keeps a function awake. `savings` records the sleep of groups for 30 days.
+//! `call_failures` has the warnings that depend on the gateway through which a call has passed.
 
+mod call_failures;
 mod explanation;
 mod failures;
 mod file;
@@ -39,6 +41,7 @@ use slimfaas_scaler::demand::DemandSummary;
 use slimfaas_scaler::explain::ReadingTime;
 use slimfaas_store::Store;
 
+pub(crate) use self::call_failures::CallFailures;
 pub(crate) use self::record::ReplicaStep;
 use self::record::{FunctionRecord, ScalerPass};
 pub(crate) use self::sleep_time::SleepTime;

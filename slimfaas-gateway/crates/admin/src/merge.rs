@@ -4,10 +4,14 @@
 //! All gateways observe the same replicas, each at its own times. Those facts come from the leader,
 //! which also knows why it has scaled. The facts about calls and operators are added from all.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 use slimfaas_api::group::GroupOverview;
 use slimfaas_api::history::{FunctionHistory, HistoryEntry, HistoryKind};
 use slimfaas_model::status::DeniedCaller;
+
+use crate::history::CallFailures;
 
 /// Maximum number of entries of one function.
 pub(crate) const ENTRIES_MAX: usize = 64;
@@ -21,6 +25,8 @@ pub(crate) struct GatewayReport<T> {
     /// The gateway is the scaling leader.
     pub(crate) is_leader: bool,
     pub(crate) view: T,
+    /// The failures at this gateway, by the name of the function or member.
+    pub(crate) failures: BTreeMap<String, CallFailures>,
 }
 
 /// The place where gateways count their calls.
@@ -76,6 +82,17 @@ pub(crate) fn groups(
         }
     }
     Some(merged)
+}
+
+/// Removes the failures from the `reports`, and returns their sums by function.
+pub(crate) fn take_failures<T>(reports: &mut [GatewayReport<T>]) -> BTreeMap<String, CallFailures> {
+    let mut sums = BTreeMap::<_, CallFailures>::new();
+    for report in reports {
+        for (name, failures) in std::mem::take(&mut report.failures) {
+            sums.entry(name).or_default().add(failures);
+        }
+    }
+    sums
 }
 
 /// Returns the leader's view, or without a leader the first one, and the other views.
@@ -186,6 +203,7 @@ mod tests {
             GatewayReport {
                 is_leader,
                 view: serde_json::from_value(history).unwrap(),
+                failures: BTreeMap::new(),
             }
         };
         vec![
@@ -215,5 +233,17 @@ mod tests {
     fn shared_counters_are_not_added() {
         let entries = [(70_000, 1), (61_000, 2), (3000, 1)];
         check(CallCounters::Shared, &entries, [5, 3]);
+    }
+
+    #[test]
+    fn a_replica_counts_once_if_any_gateway_has_ejected_it() {
+        let ejected = |pods: &[&str]| -> BTreeMap<String, CallFailures> {
+            serde_json::from_value(json!({"orders": {"ejected_pods": pods}})).unwrap()
+        };
+        let mut reports = reports();
+        reports[0].failures = ejected(&["a", "b"]);
+        reports[1].failures = ejected(&["b", "c"]);
+
+        assert_eq!(take_failures(&mut reports), ejected(&["a", "b", "c"]));
     }
 }

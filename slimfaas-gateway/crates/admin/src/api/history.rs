@@ -1,6 +1,7 @@
 //! Serves `/status-function/{name}/history` and `/status-group/{name}`: the state of a function or a
 //! group, the reason for it, and past events. Each response combines the reports of all gateways.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use http::Response;
@@ -19,7 +20,7 @@ use slimfaas_scaler::{dependency_problems, explain, gitops};
 use super::access;
 use super::message::json;
 use super::state::Api;
-use crate::history::views;
+use crate::history::{CallFailures, views};
 use crate::merge::{self, CallCounters, GatewayReport};
 use crate::peers::StatusQuery;
 
@@ -39,10 +40,12 @@ pub(super) async fn of_function(
     } else {
         HistoryReader::Tenant
     };
-    let all = AllReports::gather(api, own, &query, reader).await;
+    let mut all = AllReports::gather(api, own, &query, reader).await;
+    let failures = merge::take_failures(&mut all.reports);
 
     let mut history = merge::functions(all.reports, all.counters).ok_or(Rejection::NotFound)?;
     history.missing_gateways = all.missing;
+    history.reason += &call_warnings(api, id, &failures);
     if reader == HistoryReader::Operator {
         history.group = merged_group(api, id).await;
     }
@@ -65,11 +68,31 @@ async fn merged_group(api: &Api, member: &FunctionId) -> Option<GroupOverview> {
         namespace: member.namespace.to_string(),
         member: member.name.to_string(),
     };
-    let all = AllReports::gather(api, own, &query, HistoryReader::Operator).await;
+    let mut all = AllReports::gather(api, own, &query, HistoryReader::Operator).await;
+    let failures = merge::take_failures(&mut all.reports);
 
     let mut group = merge::groups(all.reports, all.counters)?;
     group.missing_gateways = all.missing;
+    for overview in &mut group.members {
+        let id = FunctionId::new(&member.namespace, &overview.name);
+        overview.reason += &call_warnings(api, &id, &failures);
+    }
     Some(group)
+}
+
+/// Describes those `failures` that concern a function, in sentences after a space.
+fn call_warnings(api: &Api, id: &FunctionId, failures: &BTreeMap<String, CallFailures>) -> String {
+    match (api.registry.view().function(id), failures.get(&*id.name)) {
+        (Some(function), Some(failures)) => api.history.call_warnings(function, failures),
+        _ => String::new(),
+    }
+}
+
+fn own_failures(functions: &[Arc<Function>]) -> BTreeMap<String, CallFailures> {
+    functions
+        .iter()
+        .map(|function| (function.id.name.to_string(), CallFailures::of(function)))
+        .collect()
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -126,9 +149,11 @@ pub(super) fn own_function_report(
     api: &Api,
     id: &FunctionId,
 ) -> Option<GatewayReport<FunctionHistory>> {
+    let function = Arc::clone(api.registry.view().function(id)?);
     Some(GatewayReport {
         is_leader: api.history.is_leader(),
-        view: describe(api, api.registry.view().function(id)?),
+        view: describe(api, &function),
+        failures: own_failures(&[function]),
     })
 }
 
@@ -143,6 +168,7 @@ pub(super) fn own_group_report(
     Some(GatewayReport {
         is_leader: api.history.is_leader(),
         view,
+        failures: own_failures(&members),
     })
 }
 

@@ -15,8 +15,8 @@ use slimfaas_scaler::explain::{
 };
 use slimfaas_store::Store;
 
-use super::History;
 use super::reading_time;
+use super::{CallFailures, History};
 
 impl History {
     /// Returns the state of a function and the reason for it.
@@ -39,8 +39,9 @@ impl History {
             explanation.text += &format!(" {warning}");
         }
 
-        if let Some(warning) = self.ejection_warning(function) {
-            explanation.text += &format!(" {warning}");
+        // The routes add the failures at all gateways, whereas a stored text asks no peer.
+        if detail == ReasonDetail::Lasting {
+            explanation.text += &self.ejection_warning(function, &CallFailures::of(function));
         }
 
         if let Some(mesh) = function.plan.mesh
@@ -66,23 +67,6 @@ impl History {
             explanation.text = format!("{warning} {}", explanation.text);
         }
         explanation
-    }
-
-    /// Describes the replicas that this gateway has ejected, if there are any.
-    fn ejection_warning(&self, function: &Function) -> Option<String> {
-        let endpoints = function.endpoints.iter();
-        let ejected = endpoints
-            .filter(|endpoint| endpoint.health.is_ejected())
-            .count();
-        if ejected == 0 {
-            return None;
-        }
-
-        let total = function.endpoints.len();
-        let name = self.command_name(&function.id.namespace, &function.id.name);
-        Some(format!(
-            "Calls keep failing on {ejected} of {total} replicas; see `slimfaas logs {name}`."
-        ))
     }
 
     /// Returns the name of a function or a group as an argument of `slimfaas`.

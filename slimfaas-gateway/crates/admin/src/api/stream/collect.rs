@@ -189,12 +189,16 @@ impl StatusCollector {
         members: &[Arc<Function>],
         traffic: &TrafficReport,
     ) -> Option<GroupOverview> {
-        let mut group = self.sources.history.explain_group(members)?;
+        let history = &self.sources.history;
+        let mut group = history.explain_group(members)?;
 
-        let used = members
-            .iter()
-            .filter_map(|member| traffic.function(&member.id));
-        group.relayed_connections = used.map(|member| member.relayed_connections).sum();
+        group.relayed_connections = 0;
+        for (member, overview) in members.iter().zip(&mut group.members) {
+            if let Some(traffic) = traffic.function(&member.id) {
+                group.relayed_connections += traffic.relayed_connections;
+                overview.reason += &history.call_warnings(member, &traffic.failures);
+            }
+        }
         Some(group)
     }
 
@@ -214,11 +218,14 @@ impl StatusCollector {
             .iter()
             .filter(|(owner, _)| owner == id);
 
+        let mut explanation = history.explain(function, ReasonDetail::Callers);
+        explanation.text += &history.call_warnings(function, &traffic.failures);
+
         FunctionRow {
             function: Arc::clone(function),
             now_ms: clock::unix_millis(),
             protection: traffic.protection,
-            explanation: history.explain(function, ReasonDetail::Callers),
+            explanation,
             unmet_dependencies: unmet.map(|(_, problem)| problem.clone()).collect(),
             in_flight: calls.in_flight,
             waiting: calls.waiting,

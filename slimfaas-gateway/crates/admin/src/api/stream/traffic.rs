@@ -19,6 +19,7 @@ use slimfaas_registry::view::{Function, View};
 use super::rates::{
     CallRates, RateWindow, RecentCalls, RecentRequests, RequestHistogram, RequestRates, rounded,
 };
+use crate::history::CallFailures;
 
 /// The source of an edge whose callers are not workloads of the cluster.
 pub(super) const OUTSIDE: &str = "outside";
@@ -100,6 +101,7 @@ pub(super) struct FunctionTraffic {
     /// A number that changes with the protection status, and with each denial.
     pub(super) protection: u64,
     pub(super) relayed_connections: u32,
+    pub(super) failures: CallFailures,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
@@ -205,6 +207,7 @@ impl RecentTraffic {
             cold_start: function.live.start.last_receipt(),
             protection: function.live.protection.generation(),
             relayed_connections: function.live.direct.relayed.get(),
+            failures: CallFailures::of(function),
             ..self.rates_of(function)
         };
         if traffic == FunctionTraffic::default() {
@@ -339,6 +342,7 @@ impl FunctionTraffic {
         self.requests.add(&other.requests);
         self.protection = self.protection.wrapping_add(other.protection);
         self.relayed_connections += other.relayed_connections;
+        self.failures.add(other.failures);
 
         let cold_starts = self.cold_start.into_iter().chain(other.cold_start);
         self.cold_start = cold_starts.max_by_key(|start| (start.at, start.waited.total()));

@@ -246,4 +246,21 @@ mod tests {
 
         assert_eq!(take_failures(&mut reports), ejected(&["a", "b", "c"]));
     }
+
+    #[test]
+    fn names_a_port_for_which_calls_wait_at_a_follower() {
+        let mut reports = reports();
+        for (report, port) in reports.iter_mut().zip([Some(3000), None]) {
+            let failures = json!({"orders": {"ejected_pods": [], "closed_port": port}});
+            report.failures = serde_json::from_value(failures).unwrap();
+        }
+
+        let warning = take_failures(&mut reports)["orders"].port_warning("orders");
+
+        assert!(
+            warning
+                .unwrap()
+                .contains("orders accepts no connections on port 3000")
+        );
+    }
 }

@@ -77,6 +77,12 @@ async fn merged_group(api: &Api, member: &FunctionId) -> Option<GroupOverview> {
         let id = FunctionId::new(&member.namespace, &overview.name);
         overview.reason += &call_warnings(api, &id, &failures);
     }
+
+    // The short output of `why` omits a member that is merely awake.
+    let mut of_members = failures.iter();
+    if let Some(warning) = of_members.find_map(|(name, failures)| failures.port_warning(name)) {
+        group.reason += &warning;
+    }
     Some(group)
 }
 

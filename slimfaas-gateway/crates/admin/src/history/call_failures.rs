@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
+use slimfaas_platform::clock::{self, Tick};
 use slimfaas_registry::view::Function;
 
 use super::History;
@@ -12,6 +13,8 @@ use super::History;
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct CallFailures {
     ejected_pods: BTreeSet<String>,
+    /// A port of the pods for which calls by a Service wait.
+    closed_port: Option<u16>,
 }
 
 impl CallFailures {
@@ -23,19 +26,33 @@ impl CallFailures {
             .filter(|endpoint| endpoint.health.is_ejected())
             .map(|endpoint| endpoint.pod.to_string())
             .collect();
-        Self { ejected_pods }
+        Self {
+            ejected_pods,
+            closed_port: function.live.direct.closed_port(Tick::of(clock::now())),
+        }
     }
 
     /// Adds the failures at another gateway.
     pub(crate) fn add(&mut self, other: Self) {
         self.ejected_pods.extend(other.ejected_pods);
+        self.closed_port = self.closed_port.max(other.closed_port);
+    }
+
+    /// Describes the closed port of the workload `name` in a sentence after a space, if it has one.
+    pub(crate) fn port_warning(&self, name: &str) -> Option<String> {
+        let port = self.closed_port?;
+        Some(format!(
+            " Calls wait because {name} accepts no connections on port {port}; if it has \
+             finished starting, check the targetPort of its Service."
+        ))
     }
 }
 
 impl History {
     /// Describes the `failures` in sentences, each after a space.
     pub(crate) fn call_warnings(&self, function: &Function, failures: &CallFailures) -> String {
-        self.ejection_warning(function, failures)
+        let port = failures.port_warning(&function.id.name).unwrap_or_default();
+        port + &self.ejection_warning(function, failures)
     }
 
     /// Describes the ejected replicas in a sentence after a space, if there are any.

@@ -276,8 +276,15 @@ async fn back_off(
     if failed_connects >= CONNECT_ATTEMPTS_MAX {
         let wake_timeout = connection.gateway().limits.wake_timeout;
         let deadline = since + wake_timeout.unwrap_or(function.spec.sync_calls.http_timeout);
-        if !is_lagging || Tick::of(clock::now()) >= deadline {
+        let now = Tick::of(clock::now());
+        if !is_lagging || now >= deadline {
             return Ok(AfterRefusal::GiveUp);
+        }
+
+        if let Some(client) = connection.pod_client()
+            && let Some(port) = client.authorization.target().pod_port
+        {
+            function.live.direct.record_closed_port(port, now);
         }
         tokio::time::sleep(SERVICE_PAUSE).await;
     } else if failed_connects as usize >= function.endpoints.len() {

@@ -19,6 +19,10 @@ use crate::pod::{Pod, PodState};
 
 /// Age from which a report says nothing about the present. Agents report every two seconds.
 const STALE_AFTER: Duration = Duration::from_secs(5);
+/// Time for which a failed connection shows that calls wait for its port. A refused call retries
+/// twice a second. Any longer, and a port that was merely late in an ordinary wake would be reported
+/// after it has opened.
+const CLOSED_PORT_TTL: Duration = Duration::from_secs(2);
 /// Maximum number of callers that are shown.
 const CALLERS_MAX: usize = 4;
 /// Maximum number of members that are remembered as callers of one function.
@@ -33,6 +37,8 @@ pub struct DirectTraffic {
     held: AtomicU64,
     /// Calls by a Service that found the function awake.
     passed: AtomicU64,
+    /// The port of the pods that has last kept a call by a Service waiting, and the time of that.
+    closed_port: Mutex<Option<(u16, Tick)>>,
     /// Closings that this gateway has led, by their outcome.
     closings: [AtomicU64; ClosingOutcome::ALL.len()],
     /// The latest report on each pod, with the time of its arrival.
@@ -50,6 +56,17 @@ impl DirectTraffic {
     /// Counts a call by a Service that found the function awake.
     pub fn count_passed(&self) {
         self.passed.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Records that a call by a Service waits, because the pods accept no connection on `port`.
+    pub fn record_closed_port(&self, port: u16, now: Tick) {
+        *self.closed_port.lock() = Some((port, now));
+    }
+
+    /// Returns a port of the pods for which calls wait at this gateway.
+    pub fn closed_port(&self, now: Tick) -> Option<u16> {
+        let (port, at) = (*self.closed_port.lock())?;
+        (at.until(now) < CLOSED_PORT_TTL).then_some(port)
     }
 
     /// Counts a closing that this gateway has led.

@@ -192,3 +192,40 @@ async fn a_call_to_a_role_that_no_pod_has_fails_soon_after_the_resource_is_ready
     assert!(tokio::time::timeout(pause, &mut waiting).await.is_err());
     assert!(matches!(waiting.await, Err(Rejection::ConnectFailed)));
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_port_of_a_service_is_known_as_closed_while_a_call_waits_for_it() {
+    let registry = Registry::new("shop");
+    let (_trigger, drain) = drain::channel();
+    let mut connection = connect(gateway(&registry), drain).await;
+    let function = put_without_replica(&registry, false);
+    put_pods(&registry, member(), &[FROZEN], 1);
+    connection.service = connection.authorize_service(&ServiceTarget {
+        function: function.id.clone(),
+        pod_port: Some(3000),
+        pod: None,
+        role_service: None,
+        includes_unready_pods: false,
+    });
+    let function = reload(&connection, &function).unwrap();
+    let closed_port = || function.live.direct.closed_port(Tick::of(clock::now()));
+
+    let call = AuthorizedCall::public(&function, || unreachable!("no private paths")).unwrap();
+    let request = Request {
+        frozen_pod: FrozenPod::Unreachable,
+        received: &Cell::new(0),
+    };
+    let now = Tick::of(clock::now());
+    let mut placement = Placement::ANY;
+    let mut trace = None;
+    let calling = forward(&connection, call, request, &mut placement, now, &mut trace);
+    assert!(
+        tokio::time::timeout(WAKE_TIMEOUT / 2, calling)
+            .await
+            .is_err()
+    );
+    assert_eq!(closed_port(), Some(3000));
+
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    assert_eq!(closed_port(), None);
+}

@@ -8,6 +8,7 @@
 //! `sleep_time` adds up the time that functions have slept. `published_uses` tells tenants which
 //! request keeps a function awake. `savings` records the sleep of groups for 30 days.
 //! `call_failures` has the warnings that depend on the gateway through which a call has passed.
+//! `peer_steps` hands the replica changes to a new gateway.
 
 mod call_failures;
 mod explanation;
@@ -15,6 +16,7 @@ mod failures;
 mod file;
 mod group;
 mod last_wake;
+mod peer_steps;
 mod published_uses;
 mod record;
 pub(crate) mod savings;
@@ -26,7 +28,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 use slimfaas_api::history::{HistoryEntry, HistoryKind};
 use slimfaas_model::example::UseExample;
 use slimfaas_model::function::FunctionId;
@@ -42,6 +43,7 @@ use slimfaas_scaler::explain::ReadingTime;
 use slimfaas_store::Store;
 
 pub(crate) use self::call_failures::CallFailures;
+pub(crate) use self::peer_steps::{FunctionSteps, StepsPage};
 pub(crate) use self::record::ReplicaStep;
 use self::record::{FunctionRecord, ScalerPass};
 pub(crate) use self::sleep_time::SleepTime;
@@ -55,14 +57,6 @@ pub struct History {
     store: Option<Store>,
     records: Mutex<Records>,
     savings: Mutex<savings::Savings>,
-}
-
-/// The replica changes of one function, oldest first.
-#[derive(Serialize, Deserialize)]
-pub(crate) struct FunctionSteps {
-    namespace: String,
-    name: String,
-    steps: Vec<ReplicaStep>,
 }
 
 #[derive(Default)]
@@ -111,25 +105,6 @@ impl History {
         let records = self.records.lock();
         let record = records.functions.get(id);
         record.map(FunctionRecord::steps).unwrap_or_default()
-    }
-
-    /// Returns the replica changes of all functions, for a peer that has just started.
-    pub(crate) fn all_steps(&self) -> Vec<FunctionSteps> {
-        let records = self.records.lock();
-        let all = records.functions.iter().map(|(id, record)| FunctionSteps {
-            namespace: id.namespace.to_string(),
-            name: id.name.to_string(),
-            steps: record.steps(),
-        });
-        all.collect()
-    }
-
-    fn adopt_steps(&self, of_peer: &[FunctionSteps]) {
-        let mut records = self.records.lock();
-        for function in of_peer {
-            let id = FunctionId::new(&function.namespace, &function.name);
-            records.change(&id, |record| record.adopt_steps(&function.steps));
-        }
     }
 
     fn is_decided(&self, id: &FunctionId) -> bool {

@@ -18,6 +18,7 @@ use slimfaas_platform::clock;
 use tokio::sync::{Semaphore, watch};
 
 use crate::api::stream::{PageStart, TrafficReport};
+use crate::history::{FunctionSteps, StepsPage};
 use crate::merge::CallCounters;
 
 /// Maximum wait for a reply, which normally takes milliseconds.
@@ -35,8 +36,8 @@ const PERMIT_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) enum StatusQuery {
     /// A page of the recent traffic of all functions; without `from`, the first.
     Traffic { from: Option<PageStart> },
-    /// The replica changes of all functions.
-    Steps,
+    /// A page of the replica changes of all functions; without `from`, the first.
+    Steps { from: Option<PageStart> },
     /// The history of one function.
     History { namespace: String, name: String },
     /// The state of the group of one member.
@@ -136,6 +137,16 @@ impl StatusPeers {
         self.ask_each(|address| {
             TrafficReport::from_pages(move |from| async move {
                 self.call(address, &StatusQuery::Traffic { from }).await
+            })
+        })
+        .await
+    }
+
+    /// Asks all peers for their replica changes, like [`Self::ask_traffic`].
+    pub(crate) async fn ask_steps(&self) -> PeerReplies<Vec<FunctionSteps>> {
+        self.ask_each(|address| {
+            StepsPage::join(move |from| async move {
+                self.call(address, &StatusQuery::Steps { from }).await
             })
         })
         .await

@@ -46,7 +46,7 @@ impl PeerService for StatusService {
 fn answer(api: &Api, query: StatusQuery) -> Bytes {
     match query {
         StatusQuery::Traffic { from } => encode(&api.stream.traffic.page(from)),
-        StatusQuery::Steps => encode(&api.history.all_steps()),
+        StatusQuery::Steps { from } => encode(&api.history.steps_page(from)),
         StatusQuery::History { namespace, name } => {
             let id = FunctionId::new(&namespace, &name);
             encode(&history::own_function_report(api, &id))

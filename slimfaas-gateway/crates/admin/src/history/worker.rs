@@ -19,8 +19,8 @@ use slimfaas_store::Store;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use super::{FunctionSteps, History, file};
-use crate::peers::{StatusPeers, StatusQuery};
+use super::{History, file};
+use crate::peers::StatusPeers;
 
 /// Name of the history file in the store's directory.
 const FILE: &str = "history";
@@ -101,7 +101,7 @@ impl History {
         let Some(peers) = unasked_peers else {
             return;
         };
-        let replies = peers.ask::<Vec<FunctionSteps>>(&StatusQuery::Steps).await;
+        let replies = peers.ask_steps().await;
 
         // Another new gateway knows the least.
         let histories = replies.received.into_iter().map(|(_, history)| history);

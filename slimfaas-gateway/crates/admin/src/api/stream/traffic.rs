@@ -91,6 +91,19 @@ pub(crate) struct PageStart {
     name: String,
 }
 
+impl PageStart {
+    pub(crate) fn at(function: &FunctionId) -> Self {
+        Self {
+            namespace: function.namespace.to_string(),
+            name: function.name.to_string(),
+        }
+    }
+
+    pub(crate) fn function(&self) -> FunctionId {
+        FunctionId::new(&self.namespace, &self.name)
+    }
+}
+
 /// The facts about a function that depend on the gateway through which it was called.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct FunctionTraffic {
@@ -150,8 +163,8 @@ impl OwnTraffic {
         let mut recent = self.recent.lock();
         let mut report = TrafficReport::default();
 
-        if let Some(PageStart { namespace, name }) = from {
-            let first = FunctionId::new(&namespace, &name);
+        if let Some(start) = from {
+            let first = start.function();
             functions = &functions[functions.partition_point(|function| function.id < first)..];
         } else {
             recent.sample(&view);
@@ -161,10 +174,7 @@ impl OwnTraffic {
         let mut bytes = 0;
         for function in functions {
             if bytes >= PAGE_BYTES {
-                let next = Some(PageStart {
-                    namespace: function.id.namespace.to_string(),
-                    name: function.id.name.to_string(),
-                });
+                let next = Some(PageStart::at(&function.id));
                 return TrafficPage { report, next };
             }
 

@@ -55,6 +55,7 @@ pub(super) struct Savings {
 #[derive(Default)]
 struct PresentGroup {
     key: u64,
+    may_be_asleep: bool,
     cpu_core_seconds: f64,
     memory_byte_seconds: f64,
 }
@@ -156,7 +157,11 @@ impl History {
             let mut group = previous.remove(&id).unwrap_or_default();
             group.key = key_of(&id, mode, orchestrator);
 
-            let sample = sample::read(&members);
+            let sample = sample::read(&members, group.may_be_asleep);
+            if let Some(sample) = &sample {
+                group.may_be_asleep = sample.may_be_asleep;
+            }
+
             let record = savings.ledger.entry(&id.namespace, group.key, now);
             if mode.is_dry() {
                 record.mark_as_dry();

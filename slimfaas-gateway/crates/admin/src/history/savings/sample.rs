@@ -22,7 +22,8 @@ const DETAILS_MAX: usize = 300;
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
 /// Returns `None` until the scaler has decided, and while the group's use is not visible.
-pub(super) fn read(members: &[Arc<Function>]) -> Option<GroupSample> {
+/// `was_in_doubt` is the [`GroupSample::may_be_asleep`] of the previous sample.
+pub(super) fn read(members: &[Arc<Function>], was_in_doubt: bool) -> Option<GroupSample> {
     if members.iter().any(|member| may_miss_wake(member)) {
         return None;
     }
@@ -51,7 +52,7 @@ pub(super) fn read(members: &[Arc<Function>]) -> Option<GroupSample> {
         phase: decision.phase,
         cause,
         may_be_asleep: members[0].spec.run_mode.is_dry()
-            && strongest.is_some_and(|entry| entry.up.reason == Reason::FoundRunning),
+            && is_only_found_running(&reasons, was_in_doubt),
         was_called: was_called(members),
         requests: requests(members),
         released: members
@@ -59,6 +60,19 @@ pub(super) fn read(members: &[Arc<Function>]) -> Option<GroupSample> {
             .map(|member| member.assumed().saved_requests())
             .sum(),
     })
+}
+
+/// Returns whether a group is up only because this gateway has found its pods running. That includes
+/// work that has gone on since then, which sleeping pods would not do.
+fn is_only_found_running(reasons: &ReasonList<'_>, was_in_doubt: bool) -> bool {
+    let mut reasons = reasons.entries().iter().map(|entry| &entry.up.reason);
+    match reasons.next() {
+        Some(Reason::FoundRunning) => true,
+        Some(Reason::Working(_)) => {
+            was_in_doubt || reasons.any(|reason| *reason == Reason::FoundRunning)
+        }
+        _ => false,
+    }
 }
 
 /// Returns whether a client has used a member since this gateway started.

@@ -1,5 +1,5 @@
 use parking_lot::Mutex;
-use slimfaas_model::agent::PodConnections;
+use slimfaas_model::agent::{PodConnections, WorkKind};
 use slimfaas_model::example::{UseExample, UseState};
 use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::resources::{FunctionResources, Resources};
@@ -289,9 +289,9 @@ async fn a_dry_run_whose_agent_falls_silent_does_not_count_as_asleep() {
     member.live.direct.report(report, &member.pods, now);
 
     let members = [member];
-    assert!(sample::read(&members).is_some());
+    assert!(sample::read(&members, false).is_some());
     sleep(Duration::from_mins(1)).await;
-    assert!(sample::read(&members).is_none());
+    assert!(sample::read(&members, false).is_none());
 }
 
 #[tokio::test(start_paused = true)]
@@ -350,5 +350,31 @@ async fn repeated_requests_get_the_advice_on_monitors_but_one_long_request_does_
 
         let advice = history.remedy_for_function(&function, awake_since_ms);
         assert_eq!(advice.is_some(), has_advice, "{term:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn work_counts_in_a_dry_run_only_after_the_new_gateway_has_seen_a_use() {
+    let cluster = cluster();
+    run(&gateway(RunMode::Dry, None), &cluster, 12).await;
+    let history = gateway(RunMode::Dry, Some(Reason::FoundRunning));
+    let live = Arc::clone(&history.registry.view().functions()[0].live);
+    let mut observed_seconds = run(&history, &cluster, 1).await.observed_seconds;
+
+    for (reason, is_observed) in [
+        (Reason::Working(WorkKind::Cpu), false),
+        (Reason::Rollout, true),
+        (Reason::Working(WorkKind::Cpu), true),
+    ] {
+        let mut planned = Decision::clone(&live.planned());
+        planned.reasons[0].reason = reason;
+        live.publish_decision(Decision {
+            dry_run: Some(Arc::new(planned)),
+            ..Decision::default()
+        });
+
+        let before = observed_seconds;
+        observed_seconds = run(&history, &cluster, 1).await.observed_seconds;
+        assert_eq!(observed_seconds > before, is_observed);
     }
 }

@@ -131,3 +131,60 @@ fn swagger_ui_calls_only_the_opened_function() -> Result<()> {
     ensure!(browser.evaluate("document.cookie")? == "proxy=session");
     Ok(())
 }
+
+/// Returns a document whose response expands to a billion schemas.
+fn nested_document(version: &str) -> String {
+    let reference = |level: u32| json!({"$ref": format!("#/components/schemas/L{level}")});
+    let mut document = json!({"openapi": version});
+    document["paths"]["/tree"]["get"]["responses"]["200"] =
+        json!({"content": {"application/json": {"schema": reference(0)}}});
+    for level in 0..30 {
+        let properties = json!({"left": reference(level + 1), "right": reference(level + 1)});
+        document["components"]["schemas"][format!("L{level}")] = json!({"properties": properties});
+    }
+    document.to_string()
+}
+
+#[test]
+fn swagger_ui_opens_an_operation_with_heavily_nested_references() -> Result<()> {
+    let Some(tools) = chromium("swagger_ui_opens_an_operation_with_heavily_nested") else {
+        return Ok(());
+    };
+    let old = Backend::start(|_| ok(&nested_document("3.0.3")))?;
+    let new = Backend::start(|_| ok(&nested_document("3.1.0")))?;
+    let dir = Scratch::new("viewer")?;
+    let token_file = dir.path().join("token");
+    std::fs::write(&token_file, TOKEN)?;
+    let gateway = Fixed::new()
+        .function("old", format!("http://{}", old.address), &json!({}))
+        .function("new", format!("http://{}", new.address), &json!({}))
+        .set(
+            "SlimFaas__Store__Directory",
+            dir.path().join("store").display(),
+        )
+        .set("SlimFaas__AdminTokenFile", token_file.display())
+        .start_ready()?;
+    let mut browser = Browser::start(&tools)?;
+    let port = gateway.dashboard.port();
+    browser.open(&format!("http://localhost:{port}/#token={TOKEN}"))?;
+    browser.see("main", "old")?;
+
+    for name in ["old", "new"] {
+        let complete = eventually("the document", std::time::Duration::from_secs(120), || {
+            let text = gateway
+                .get(format!("/openapi.json?function={name}"))?
+                .text();
+            Ok(text.contains("/tree").then_some(text))
+        })?;
+        ensure!(!complete.contains("Too large"), "{complete}");
+
+        browser.evaluate(format!("location.hash = '#/api/{name}'"))?;
+        browser.see(&format!("iframe[title='API of {name}']"), "")?;
+        browser.in_frame("iframe", |frame| {
+            frame.see(".opblock", "/tree")?;
+            frame.evaluate("document.querySelector('.opblock-summary-control').click()")?;
+            frame.see(".responses-wrapper", "left").map(drop)
+        })?;
+    }
+    Ok(())
+}

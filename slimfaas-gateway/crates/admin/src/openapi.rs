@@ -2,8 +2,8 @@
 //!
 //! `collect` fetches and stores the documents of running functions, so that every gateway has them
 //! while the functions sleep. A request merges those that its caller may use. Reading order:
-//! `parts` (typed traversal), `memory`, `document` (the normal form), `filter`, `merge`, `convert`
-//! (other versions); these are pure.
+//! `parts` (typed traversal), `memory`, `document` (the normal form), `filter`, `expansion`,
+//! `merge`, `convert` (other versions); these are pure.
 //!
 //! `gateway` is the separate document of the gateway's own routes. `durable` adds those of a call
 //! to the merged one.
@@ -12,6 +12,7 @@ mod collect;
 mod convert;
 mod document;
 mod durable;
+mod expansion;
 mod fetch;
 mod filter;
 pub(crate) mod gateway;
@@ -70,6 +71,14 @@ pub struct ApiDocuments {
     memory_kib: Arc<Semaphore>,
 }
 
+/// The treatment of references in a merged document.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum References {
+    Complete,
+    /// Without those that would hang the dashboard's viewer.
+    Bounded,
+}
+
 /// A serialized merged document, ready to send.
 #[derive(Clone)]
 pub(crate) struct MergedDocument {
@@ -102,6 +111,7 @@ struct Selection {
     /// Generation of the stored documents.
     generation: u64,
     functions: Vec<SelectedFunction>,
+    references: References,
 }
 
 struct SelectedFunction {
@@ -162,6 +172,7 @@ impl ApiDocuments {
         &self,
         home: &str,
         names: Option<&BTreeSet<&str>>,
+        references: References,
         is_listed: impl Fn(&str) -> bool,
         is_internal: impl Fn(&Function) -> bool,
     ) -> Result<MergedDocument, DocumentsError> {
@@ -177,12 +188,13 @@ impl ApiDocuments {
             node: self.store.me().node,
             generation: self.store.document_totals()?.generation,
             functions,
+            references,
         };
         if let Some(document) = self.cached(&selection) {
             return Ok(document);
         }
 
-        let text = self.merge(&selection.functions)?;
+        let text = self.merge(&selection.functions, references)?;
         self.add_to_cache(selection, text)
     }
 
@@ -302,17 +314,27 @@ impl ApiDocuments {
         })
     }
 
-    fn merge(&self, functions: &[SelectedFunction]) -> Result<String, StoreError> {
+    fn merge(
+        &self,
+        functions: &[SelectedFunction],
+        references: References,
+    ) -> Result<String, StoreError> {
         let names: Vec<&str> = functions.iter().map(|function| &*function.name).collect();
         // A quarter remains for the lists of functions, and for downloads of other documents.
         let bytes_max = MERGED_BYTES_MAX.min(self.limits.merged_documents / 4 * 3);
 
         let _parsing = fetch::PARSING.lock();
-        merge::merge(&names, bytes_max, |index| self.read(&functions[index]))
+        merge::merge(&names, bytes_max, |index| {
+            self.read(&functions[index], references)
+        })
     }
 
     /// Reads a function's stored document, restricted to the paths that the caller may use.
-    fn read(&self, function: &SelectedFunction) -> Result<MergeInput, StoreError> {
+    fn read(
+        &self,
+        function: &SelectedFunction,
+        references: References,
+    ) -> Result<MergeInput, StoreError> {
         let Some(text) = self.store.document(&function.id)? else {
             return Ok(MergeInput::Missing(function.problem.to_string()));
         };
@@ -323,6 +345,9 @@ impl ApiDocuments {
         };
 
         filter::retain(&mut document, |path| function.may_call(path));
+        if references == References::Bounded {
+            expansion::bound(&mut document);
+        }
         document.has_results = !function.spec.durable.result_ttl.is_zero();
         Ok(MergeInput::Document(document))
     }

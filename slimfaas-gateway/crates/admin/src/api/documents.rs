@@ -15,7 +15,7 @@ use slimfaas_proxy::{ApiRequest, visibility};
 use super::access;
 use super::message::{empty, ok, set_header};
 use super::state::Api;
-use crate::openapi::{self, DocumentsError};
+use crate::openapi::{self, DocumentsError, References};
 
 /// Returns the document of the gateway's own routes. It names no function, so it needs no token.
 pub(super) fn of_gateway() -> Response<Body> {
@@ -46,11 +46,19 @@ pub(super) async fn handle(
     }
     documents.refresh().await;
 
+    // Only the dashboard's port adds the role, and its viewer shows a function that it has named.
+    let is_from_dashboard = request.head.extensions.get::<Access>().is_some();
+    let references = if is_from_dashboard && selection.is_some() {
+        References::Bounded
+    } else {
+        References::Complete
+    };
+
     // Merging takes up to a second of CPU time, so its concurrency is limited.
     let merging = api.threads.merge.run(move || {
         let names = selection.as_deref().map(parse_names);
         let is_listed = |namespace: &str| audience.lists_namespace(namespace);
-        let merged = documents.merged(&home, names.as_ref(), is_listed, |function| {
+        let merged = documents.merged(&home, names.as_ref(), references, is_listed, |function| {
             is_operator || visibility::is_internal(&caller, &function.id, &function.spec)
         });
         merged.map_err(documents_rejection)

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use serde_json::{Value, json};
 
 use super::document::{ApiDocument, InvalidDocument};
-use super::{filter, merge};
+use super::{expansion, filter, merge};
 
 /// Memory limit of a parsed document, in bytes.
 const MEMORY: usize = 64 << 20;
@@ -565,4 +565,70 @@ fn replace(value: &mut Value, position: &mut usize, junk: &Value) {
             .for_each(|item| replace(item, position, junk)),
         _ => {}
     }
+}
+
+/// Returns a document whose schemas are numbered, and refer to their `targets`.
+fn with_references(schemas: usize, targets: impl Fn(usize) -> Vec<usize>) -> ApiDocument {
+    let reference = |number: usize| json!({"$ref": format!("#/components/schemas/{number}")});
+    let mut document = json!({"openapi": "3.0.3"});
+    document["paths"]["/"]["get"]["parameters"] = json!([{"schema": reference(0)}]);
+    for number in 0..schemas {
+        let variants: Vec<_> = targets(number).into_iter().map(reference).collect();
+        document["components"]["schemas"][number.to_string()] = json!({"anyOf": variants});
+    }
+    normalize(&document).unwrap()
+}
+
+#[test]
+fn a_viewer_gets_ordinary_and_recursive_documents_unchanged() {
+    let ordinary = DOCUMENTS.iter().map(|(name, _)| read(name));
+    let recursive = with_references(4, |_| vec![0, 1, 2, 3]);
+
+    for document in ordinary.chain([recursive]) {
+        let mut bounded = document.clone();
+        expansion::bound(&mut bounded);
+        assert_eq!(bounded, document);
+    }
+}
+
+#[test]
+fn a_viewer_gets_names_in_place_of_references_that_expand_too_far() {
+    for (shape, mut document) in [
+        ("tree", with_references(30, |number| vec![number + 1; 2])),
+        ("cycles", with_references(12, |_| (1..12).collect())),
+        ("chain", with_references(5000, |number| vec![number + 1])),
+    ] {
+        expansion::bound(&mut document);
+
+        let parameter = &document.paths["/"]["get"]["parameters"][0];
+        assert_eq!(parameter["schema"]["$ref"], "#/components/schemas/0");
+        assert_eq!(
+            document.components["schemas"]["0"]["anyOf"][0],
+            json!({"description": "Too large to show here; see the schema 1."}),
+            "{shape}"
+        );
+    }
+}
+
+#[test]
+fn a_viewer_keeps_the_parameters_of_a_path_that_expands_too_far() {
+    let schema = json!({"$ref": "#/components/schemas/Order"});
+    let body = json!({"content": {"application/json": {"schema": schema}}});
+    let parameters = json!([{"$ref": "#/components/parameters/id"}]);
+    let operation = json!({"parameters": parameters, "requestBody": body});
+    let mut document = normalize(&json!({
+        "openapi": "3.0.3",
+        "paths": {"/{id}": {"put": operation, "patch": operation}},
+        "components": {
+            "schemas": {"Order": {"description": "x".repeat(600_000)}},
+            "parameters": {"id": {"name": "id", "in": "path", "required": true, "schema": {}}},
+        },
+    }))
+    .unwrap();
+
+    expansion::bound(&mut document);
+
+    let operation = &document.paths["/{id}"]["put"];
+    assert_eq!(operation["parameters"], parameters);
+    assert_ne!(operation["requestBody"], body);
 }

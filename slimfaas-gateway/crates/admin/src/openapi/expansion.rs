@@ -1,0 +1,122 @@
+//! Bounds the size to which a viewer expands a document. Swagger UI replaces each reference by its
+//! target, and stops only at a cycle, so thirty schemas can become a billion. Pure.
+
+use std::collections::BTreeMap;
+
+use serde_json::Value;
+
+use super::document::ApiDocument;
+use super::parts::{ComponentId, Object, Part, SECTIONS, walk};
+
+/// Maximum size of one expanded component or path, which Swagger UI shows in about a second.
+const EXPANDED_BYTES_MAX: usize = 1 << 20;
+
+/// Maximum size of all of them together, which limits the time that measuring takes.
+const TOTAL_BYTES_MAX: usize = 2 << 30;
+
+/// Maximum length of a chain of references.
+const DEPTH_MAX: usize = 64;
+
+/// A component or a path.
+struct ReferenceNode {
+    /// Size without the targets of its references.
+    bytes: usize,
+    /// The position of the target of each reference.
+    targets: Vec<usize>,
+}
+
+/// Removes the references to schemas from each component and path that would expand too far. Other
+/// references stay, since an operation cannot be tried without its parameters and its body.
+pub(super) fn bound(document: &mut ApiDocument) {
+    // Once the schemas are bounded, the parts that refer to them rarely need to be.
+    let mut sections: Vec<_> = document.components.iter_mut().collect();
+    sections.sort_by_key(|(name, _)| *name != "schemas");
+
+    let mut parts = Vec::new();
+    let mut positions = BTreeMap::new();
+    for (name, content) in sections {
+        let Some(&(section, part)) = SECTIONS.iter().find(|(known, _)| known == name) else {
+            continue;
+        };
+        for (name, component) in content.as_object_mut().into_iter().flatten() {
+            positions.insert(ComponentId::new(section, name), parts.len());
+            parts.push((component, part));
+        }
+    }
+    parts.extend(
+        document
+            .paths
+            .values_mut()
+            .map(|item| (item, Part::PathItem)),
+    );
+
+    let mut nodes: Vec<_> = parts
+        .iter_mut()
+        .map(|(value, part)| ReferenceNode::of(value, *part, &positions))
+        .collect();
+    let bytes_max = EXPANDED_BYTES_MAX.min(TOTAL_BYTES_MAX / nodes.len().max(1));
+
+    for (position, (value, part)) in parts.into_iter().enumerate() {
+        if expand(&nodes, position, &mut Vec::new(), bytes_max).is_none() {
+            walk(value, part, &mut |object, part| {
+                if part == Part::Schema {
+                    replace_reference(object);
+                }
+                true
+            });
+            nodes[position] = ReferenceNode::of(value, part, &positions);
+        }
+    }
+}
+
+impl ReferenceNode {
+    fn of(value: &mut Value, part: Part, positions: &BTreeMap<ComponentId, usize>) -> Self {
+        let mut targets = Vec::new();
+        walk(value, part, &mut |object, part| {
+            targets.extend(target_of(object, part).and_then(|id| positions.get(&id).copied()));
+            true
+        });
+
+        let bytes = value.to_string().len();
+        Self { bytes, targets }
+    }
+}
+
+/// Returns what is left of `bytes` after the node at `position` is expanded below its `ancestors`, or
+/// `None` if it does not fit.
+fn expand(
+    nodes: &[ReferenceNode],
+    position: usize,
+    ancestors: &mut Vec<usize>,
+    bytes: usize,
+) -> Option<usize> {
+    if ancestors.contains(&position) {
+        return Some(bytes);
+    }
+    if ancestors.len() == DEPTH_MAX {
+        return None;
+    }
+
+    let mut left = bytes.checked_sub(nodes[position].bytes)?;
+    ancestors.push(position);
+    for target in &nodes[position].targets {
+        left = expand(nodes, *target, ancestors, left)?;
+    }
+    ancestors.pop();
+    Some(left)
+}
+
+fn target_of(object: &Object, part: Part) -> Option<ComponentId> {
+    ComponentId::parse(object.get("$ref")?.as_str()?, part)
+}
+
+/// Replaces a reference to a schema by its name.
+fn replace_reference(schema: &mut Object) {
+    let Some(target) = target_of(schema, Part::Schema) else {
+        return;
+    };
+
+    schema.clear();
+    let note = format!("Too large to show here; see the schema {}.", target.name);
+    schema.insert("description".to_owned(), note.into());
+}

@@ -187,36 +187,51 @@ fn examine_pod_security(inventory: &Inventory, gateway: &Gateway, findings: &mut
 
 /// Warns if a gateway is behind an ingress whose clients it cannot tell apart.
 fn examine_clients(inventory: &Inventory, gateway: &Gateway, findings: &mut Vec<Finding>) {
-    if !inventory.is_behind_ingress(&gateway.object) {
-        return;
+    let ingresses = inventory.ingresses_of(&gateway.object);
+    let problem = ingresses
+        .into_iter()
+        .find_map(|ingress| client_problem(inventory, gateway, ingress));
+    if let Some(message) = problem {
+        findings.push(Finding::warning(&gateway.object, message));
     }
+}
+
+/// Returns why a gateway cannot tell the clients of an Ingress apart.
+fn client_problem(
+    inventory: &Inventory,
+    gateway: &Gateway,
+    ingress: &Value,
+) -> Option<&'static str> {
+    // Without a published address, as in manifests, any controller may be the right one.
+    let mut controllers = inventory.controllers_of(ingress);
+    if controllers.is_empty() {
+        controllers.extend(&inventory.objects);
+    }
+    controllers.retain(|object| recognizes_as_ingress(gateway, object));
 
     let config = &gateway.config;
-    let controller_namespaces: Vec<String> = inventory
-        .objects
-        .iter()
-        .filter(|object| recognizes_as_ingress(gateway, object))
-        .map(|object| namespace(object).to_owned())
-        .collect();
-    let is_trusted = controller_namespaces
-        .iter()
-        .any(|name| *name == config.namespace || config.proxy_namespaces.contains(name));
+    let is_trusted = controllers.iter().any(|controller| {
+        let name = namespace(controller).to_owned();
+        name == config.namespace || config.proxy_namespaces.contains(&name)
+    });
     if is_trusted {
-        return;
+        return None;
     }
 
     // A declared network is not enough for a pod that the gateway sees.
-    if !controller_namespaces.is_empty() {
-        let message = "is behind an ingress, but does not trust the namespace of any controller, so \
-                       all external callers count as one client; add the namespace of yours to \
-                       SlimFaas__ProxyNamespaces";
-        findings.push(Finding::warning(&gateway.object, message));
+    if !controllers.is_empty() {
+        Some(
+            "is behind an ingress, but does not trust the namespace of its controller, so all \
+             external callers count as one client; add that namespace to SlimFaas__ProxyNamespaces",
+        )
     } else if config.trusted_proxies.is_empty() {
-        let message = "is behind an ingress, but no controller that it can recognize was found in \
-                       the namespaces that it watches, so all external callers count as one client, \
-                       and one of them can fill the share of all; list the controller's pods or \
-                       their network in SlimFaas__TrustedProxies";
-        findings.push(Finding::warning(&gateway.object, message));
+        Some(
+            "is behind an ingress, but does not recognize its controller in the namespaces that it \
+             watches, so all external callers count as one client, and one of them can fill the \
+             share of all; list the controller's pods or their network in SlimFaas__TrustedProxies",
+        )
+    } else {
+        None
     }
 }
 

@@ -365,23 +365,47 @@ impl Inventory {
             .map(name)
     }
 
-    /// Returns whether an Ingress leads to a workload's pods.
-    pub(super) fn is_behind_ingress(&self, workload: &Value) -> bool {
+    /// Returns the Ingresses that lead to a workload's pods.
+    pub(super) fn ingresses_of(&self, workload: &Value) -> Vec<&Value> {
         self.services_of(workload)
-            .any(|service| self.has_ingress(service))
+            .flat_map(|service| self.ingresses_to(service))
+            .collect()
+    }
+
+    /// Returns the workloads behind the address that a controller has published for an Ingress.
+    pub(super) fn controllers_of(&self, ingress: &Value) -> Vec<&Value> {
+        let published = load_balancer_addresses(ingress);
+        let is_published = |service: &Value| {
+            let addresses = load_balancer_addresses(service);
+            !addresses.is_disjoint(&published)
+        };
+
+        let namespaces: BTreeSet<_> = self
+            .of_kind("Service")
+            .filter(|service| is_published(service))
+            .map(namespace)
+            .collect();
+        namespaces
+            .into_iter()
+            .flat_map(|name| self.in_namespace(name))
+            .filter(|object| template(object).is_some())
+            .filter(|workload| self.services_of(workload).any(is_published))
+            .collect()
     }
 
     fn is_exposed(&self, service: &Value) -> bool {
         matches!(text(&service["spec"]["type"]), "LoadBalancer" | "NodePort")
-            || self.has_ingress(service)
+            || !self.ingresses_to(service).is_empty()
     }
 
-    /// Returns whether an Ingress has a Service among its backends.
-    fn has_ingress(&self, service: &Value) -> bool {
+    /// Returns the Ingresses that have a Service among their backends.
+    fn ingresses_to(&self, service: &Value) -> Vec<&Value> {
         self.of_kind("Ingress")
             .filter(|ingress| namespace(ingress) == namespace(service))
-            .flat_map(backends)
-            .any(|backend| backend["service"]["name"] == name(service))
+            .filter(|ingress| {
+                backends(ingress).any(|backend| backend["service"]["name"] == name(service))
+            })
+            .collect()
     }
 }
 
@@ -426,4 +450,12 @@ fn backends(ingress: &Value) -> impl Iterator<Item = &Value> {
     paths
         .map(|path| &path["backend"])
         .chain([&ingress["spec"]["defaultBackend"]])
+}
+
+/// Returns the IP addresses and the host names in the status of a Service or an Ingress.
+fn load_balancer_addresses(object: &Value) -> BTreeSet<&str> {
+    items(&object["status"]["loadBalancer"]["ingress"])
+        .flat_map(|entry| [&entry["ip"], &entry["hostname"]])
+        .filter_map(Value::as_str)
+        .collect()
 }

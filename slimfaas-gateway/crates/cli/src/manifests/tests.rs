@@ -1718,3 +1718,49 @@ fn reports_a_namespace_that_exceeds_its_budget() {
     let mut messages = findings.iter().map(|finding| &finding.message);
     assert!(messages.any(|message| message.ends_with("stays awake: too many selectors")));
 }
+
+#[test]
+fn the_published_address_tells_which_controller_serves_an_ingress() {
+    let placed = |object: Value, namespace: &str, address: &str| {
+        let status = json!({"loadBalancer": {"ingress": [{"ip": address}]}});
+        patched(
+            object,
+            json!({"metadata": {"namespace": namespace}, "status": status}),
+        )
+    };
+    let mut gateway = gateway_with("own", "SlimFaas__NamespaceLabel", "served=yes");
+    gateway["spec"]["template"]["metadata"]["labels"]["app"] = json!("slimfaas");
+    let mut objects = vec![
+        gateway,
+        placed(service("slimfaas", "http"), "own", "192.0.2.9"),
+    ];
+    for (name, namespace, address) in [
+        ("traefik", "own", "192.0.2.1"),
+        ("ingress-nginx", "edge", "192.0.2.2"),
+        ("homemade", "edge", "192.0.2.3"),
+    ] {
+        let in_namespace = json!({"metadata": {"namespace": namespace}});
+        objects.push(patched(deployment(name, "serve"), in_namespace));
+        objects.push(placed(service(name, "http"), namespace, address));
+    }
+
+    for (address, expected) in [
+        ("192.0.2.1", None),
+        ("192.0.2.2", Some("SlimFaas__ProxyNamespaces")),
+        ("192.0.2.3", Some("SlimFaas__TrustedProxies")),
+        ("192.0.2.4", None),
+    ] {
+        let spec = json!({"defaultBackend": {"service": {"name": "slimfaas"}}});
+        let ingress = object("networking.k8s.io/v1", "Ingress", "slimfaas", spec);
+        let mut objects = objects.clone();
+        objects.push(placed(ingress, "own", address));
+
+        let examination = Examination::new(objects, Origin::Cluster, "", NamespaceGroups::Declared);
+
+        let findings = examination.finish(&[]).findings;
+        let mut messages = findings.iter().map(|finding| &finding.message);
+        let warning = messages.find(|message| message.contains("count as one client"));
+        let option = warning.and_then(|message| message.rsplit(' ').next());
+        assert_eq!(option, expected, "{address}");
+    }
+}

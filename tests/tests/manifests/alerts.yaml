@@ -352,6 +352,13 @@ tests:
       - {series: 'slimfaas_function_scheduled_off{namespace="well", function="off"}', values: 1x21}
       - {series: 'slimfaas_function_scheduled_off{namespace="shop", function="off"}', values: 1x17 stale}
 
+      # SlimFaasKafkaStalled: the function of the gateways' namespace is off, and the connector has its own; it has none.
+      - {series: 'slimfaaskafka_stalled_seconds{namespace="ill", topic="served", function="common"}', values: 0+60x21}
+      - {series: 'slimfaaskafka_stalled_seconds{namespace="well", topic="unserved", function="common"}', values: 0+60x21}
+      - {series: 'slimfaas_autoscaler_desired_replicas{namespace="ill", function="common"}', values: 1x21}
+      - {series: 'slimfaas_function_scheduled_off{namespace="gateways", function="common"}', values: 1x21}
+      - {series: 'slimfaas_functions{namespace="gateways"}', values: 2x21}
+
       # SlimFaasKafkaRecordsNotDelivered: just now, and before the first scrape; long ago, and never.
       - {series: 'slimfaaskafka_records_total{namespace="ill", outcome="expired"}', values: 0x15 1x6}
       - {series: 'slimfaaskafka_records_total{namespace="ill", outcome="expired", topic="new"}', values: _x15 1x6}
@@ -371,6 +378,7 @@ tests:
           - {value: 1, labels: '{alertname="SlimFaasKafkaUnreachable", namespace="ill", topic="t"}'}
           - {value: 1, labels: '{alertname="SlimFaasKafkaStalled", namespace="ill", topic="t"}'}
           - {value: 1, labels: '{alertname="SlimFaasKafkaStalled", namespace="ill", topic="namesake"}'}
+          - {value: 1, labels: '{alertname="SlimFaasKafkaStalled", namespace="ill", topic="served"}'}
           - {value: 1, labels: '{alertname="SlimFaasKafkaRecordsNotDelivered", namespace="ill", outcome="expired"}'}
           - {value: 1, labels: '{alertname="SlimFaasKafkaRecordsNotDelivered", namespace="ill", outcome="expired", topic="new"}'}
           - {value: 1, labels: '{alertname="SlimFaasKafkaRecordsNotDelivered", namespace="ill", outcome="set_aside"}'}

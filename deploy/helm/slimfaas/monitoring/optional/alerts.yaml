@@ -96,11 +96,18 @@ spec:
             runbook: The connector's log names the cause; see docs/guides/kafka.md#troubleshooting.
         - alert: SlimFaasKafkaStalled
           # The backlog of an Off period gets the time of a wake. A binding names its function as NAME or NAME.NAMESPACE.
+          # If the connector's namespace has no such function, NAME is that of the gateways' namespace.
+          # A function has the series of its replicas from its first use, which a binding with a backlog causes.
           expr: |-
             max by (namespace, topic, group) (
               slimfaaskafka_stalled_seconds
               unless on (namespace, function) max_over_time(slimfaas_function_scheduled_off[10m])
               unless on (function) label_join(max_over_time(slimfaas_function_scheduled_off[10m]), "function", ".", "function", "namespace")
+              unless (
+                slimfaaskafka_stalled_seconds
+                and on (function) (max_over_time(slimfaas_function_scheduled_off[10m]) and on (namespace) slimfaas_functions)
+                unless on (namespace, function) slimfaas_autoscaler_desired_replicas
+              )
             ) > 300
           labels: {severity: warning}
           annotations:

@@ -198,8 +198,8 @@ podSecurityContext:
   # As in a pod. Empty: the container runtime chooses the label.
   seLinuxOptions: {}
 
-# For the Prometheus operator, whose resource kinds must be there: scraping, alerts, and a Grafana dashboard. With `clusterWide`,
-# a Prometheus outside the namespace `monitoring` must be listed in `agent.monitoring.callers`.
+# For the Prometheus operator, whose resource kinds must be there: scraping, alerts, and a Grafana dashboard. With `clusterWide`
+# or `kafka.enabled`, a Prometheus outside the namespace `monitoring` must be listed in `agent.monitoring.callers`.
 monitoring:
   enabled: false
   # Labels that your Prometheus selects.

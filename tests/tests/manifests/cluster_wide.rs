@@ -85,6 +85,7 @@ fn only_the_gateways_namespace_and_monitors_reach_the_kafka_connector() -> Resul
     for (values, expected) in [
         ("replicas=3", json!(["slimfaas", "monitoring"])),
         ("agent.enabled=false", json!(["slimfaas", "monitoring"])),
+        ("clusterWide=false", json!(["slimfaas", "monitoring"])),
         (
             "agent.monitoring.callers={a/*,b/x,b/y}",
             json!(["slimfaas", "a", "b"]),

@@ -61,7 +61,6 @@ spec:
   selector: {app.kubernetes.io/component: kafka}
   ports:
     - {name: metrics, port: 9090, targetPort: metrics}
-{{- if .Values.clusterWide }}
 {{- $namespaces := list .Release.Namespace }}
 {{- range dig "monitoring" "callers" (list "monitoring/*") .Values.agent }}
 {{- $namespaces = append $namespaces (splitList "/" . | first) }}
@@ -81,5 +80,4 @@ spec:
         - namespaceSelector:
             matchExpressions:
               - {key: kubernetes.io/metadata.name, operator: In, values: {{ uniq $namespaces | toJson }}}
-{{- end }}
 {{- end }}

@@ -181,14 +181,15 @@ impl Workload {
     }
 }
 
-/// Returns whether a `spec` configures one of CloudNativePG's three methods of backup.
+/// Returns whether a `spec` configures one of CloudNativePG's three methods of backup. Only a
+/// `Backup` object says whether a plugin makes backups, so each plugin counts.
 fn declares_backups(spec: &Value) -> bool {
     let backup = &spec["backup"];
     let mut plugins = spec["plugins"].as_array().into_iter().flatten();
 
     backup["barmanObjectStore"].is_object()
         || backup["volumeSnapshot"].is_object()
-        || plugins.any(|plugin| plugin["isWALArchiver"] == true && plugin["enabled"] != false)
+        || plugins.any(|plugin| plugin["enabled"] != false)
 }
 
 fn is_true(status: &Value, name: &str) -> bool {

@@ -86,7 +86,7 @@ fn a_resource_with_backups_stays_up_until_its_owner_consents() {
             json!({"plugins": [{"isWALArchiver": true, "enabled": false}]}),
             false,
         ),
-        (json!({"plugins": [{"name": "other"}]}), false),
+        (json!({"plugins": [{"name": "other"}]}), true),
     ] {
         for consents in [false, true] {
             let annotations = json!({"SlimFaas/SafeToStop": consents.to_string()});

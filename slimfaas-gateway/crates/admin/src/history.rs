@@ -42,8 +42,6 @@ use slimfaas_scaler::demand::DemandSummary;
 use slimfaas_scaler::explain::ReadingTime;
 use slimfaas_store::Store;
 
-pub(crate) use self::call_failures::CallFailures;
-pub(crate) use self::peer_steps::{FunctionSteps, StepsPage};
 pub(crate) use self::record::ReplicaStep;
 use self::record::{FunctionRecord, ScalerPass};
 pub(crate) use self::sleep_time::SleepTime;

@@ -4,14 +4,12 @@
 //! All gateways observe the same replicas, each at its own times. Those facts come from the leader,
 //! which also knows why it has scaled. The facts about calls and operators are added from all.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use slimfaas_api::group::GroupOverview;
 use slimfaas_api::history::{FunctionHistory, HistoryEntry, HistoryKind};
 use slimfaas_model::status::DeniedCaller;
-
-use crate::history::CallFailures;
 
 /// Maximum number of entries of one function.
 pub(crate) const ENTRIES_MAX: usize = 64;
@@ -27,6 +25,22 @@ pub(crate) struct GatewayReport<T> {
     pub(crate) view: T,
     /// The failures at this gateway, by the name of the function or member.
     pub(crate) failures: BTreeMap<String, CallFailures>,
+}
+
+/// The present failures of the calls to one function, at one or more gateways.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct CallFailures {
+    pub(crate) ejected_pods: BTreeSet<String>,
+    /// A port of the pods for which calls by a Service wait.
+    pub(crate) closed_port: Option<u16>,
+}
+
+impl CallFailures {
+    /// Adds the failures at another gateway.
+    pub(crate) fn add(&mut self, other: Self) {
+        self.ejected_pods.extend(other.ejected_pods);
+        self.closed_port = self.closed_port.max(other.closed_port);
+    }
 }
 
 /// The place where gateways count their calls.

@@ -12,13 +12,12 @@ use futures::future::join_all;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use slimfaas_coordination::PeerServices;
+use slimfaas_model::function::FunctionId;
 use slimfaas_model::net::peer::Peer;
 use slimfaas_peer::{CallError, CallKind, PeerClient};
 use slimfaas_platform::clock;
 use tokio::sync::{Semaphore, watch};
 
-use crate::api::stream::{PageStart, TrafficReport};
-use crate::history::{FunctionSteps, StepsPage};
 use crate::merge::CallCounters;
 
 /// Maximum wait for a reply, which normally takes milliseconds.
@@ -47,6 +46,26 @@ pub(crate) enum StatusQuery {
         scope: SampleScope,
         query: SampleQuery,
     },
+}
+
+/// The first function of a page. Pages are sorted by function.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct PageStart {
+    namespace: String,
+    name: String,
+}
+
+impl PageStart {
+    pub(crate) fn at(function: &FunctionId) -> Self {
+        Self {
+            namespace: function.namespace.to_string(),
+            name: function.name.to_string(),
+        }
+    }
+
+    pub(crate) fn function(&self) -> FunctionId {
+        FunctionId::new(&self.namespace, &self.name)
+    }
 }
 
 /// The functions whose samples an authorized caller may read.
@@ -132,27 +151,8 @@ impl StatusPeers {
         self.ask_each(|address| self.call(address, query)).await
     }
 
-    /// Asks all peers for their traffic. A peer counts as missing unless all its pages arrive.
-    pub(crate) async fn ask_traffic(&self) -> PeerReplies<TrafficReport> {
-        self.ask_each(|address| {
-            TrafficReport::from_pages(move |from| async move {
-                self.call(address, &StatusQuery::Traffic { from }).await
-            })
-        })
-        .await
-    }
-
-    /// Asks all peers for their replica changes, like [`Self::ask_traffic`].
-    pub(crate) async fn ask_steps(&self) -> PeerReplies<Vec<FunctionSteps>> {
-        self.ask_each(|address| {
-            StepsPage::join(move |from| async move {
-                self.call(address, &StatusQuery::Steps { from }).await
-            })
-        })
-        .await
-    }
-
-    async fn ask_each<T, F>(&self, ask: impl Fn(SocketAddr) -> F) -> PeerReplies<T>
+    /// Runs `ask` for the address of each peer, which counts as missing if that fails.
+    pub(crate) async fn ask_each<T, F>(&self, ask: impl Fn(SocketAddr) -> F) -> PeerReplies<T>
     where
         F: Future<Output = Result<T, StatusReplyError>>,
     {
@@ -198,7 +198,8 @@ impl StatusPeers {
         peers
     }
 
-    async fn call<T: DeserializeOwned>(
+    /// Sends one query to one peer.
+    pub(crate) async fn call<T: DeserializeOwned>(
         &self,
         address: SocketAddr,
         query: &StatusQuery,
@@ -213,7 +214,7 @@ impl StatusPeers {
 }
 
 #[derive(Debug, thiserror::Error)]
-enum StatusReplyError {
+pub(crate) enum StatusReplyError {
     #[error(transparent)]
     Call(#[from] CallError),
     #[error("invalid answer: {0}")]

@@ -539,8 +539,8 @@ impl Index {
     }
 
     /// Sets the time, and returns the workloads whose pods have reached a deadline.
-    pub(crate) fn advance(&mut self, now: Instant) -> Vec<Affected> {
-        let owners = self.pods.advance(now);
+    pub(crate) fn advance(&mut self, now: Instant, unix_secs: i64) -> Vec<Affected> {
+        let owners = self.pods.advance(now, unix_secs);
         owners
             .iter()
             .filter_map(|owner| self.workloads.of_owner(owner))

@@ -354,7 +354,8 @@ impl KubeWorker {
 
     fn advance_time(&mut self) {
         if self.is_publishing() {
-            for affected in self.kube.index_mut().advance(clock::now()) {
+            let unix_secs = clock::utc().timestamp();
+            for affected in self.kube.index_mut().advance(clock::now(), unix_secs) {
                 self.unpublished.add(affected);
             }
         }

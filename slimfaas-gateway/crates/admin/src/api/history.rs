@@ -20,8 +20,8 @@ use slimfaas_scaler::{dependency_problems, explain, gitops};
 use super::access;
 use super::message::json;
 use super::state::Api;
-use crate::history::{CallFailures, views};
-use crate::merge::{self, CallCounters, GatewayReport};
+use crate::history::views;
+use crate::merge::{self, CallCounters, CallFailures, GatewayReport};
 use crate::peers::StatusQuery;
 
 /// Returns the history of a function to a caller that is already authorized.

@@ -38,7 +38,7 @@ use self::collect::StatusCollector;
 pub use self::collect::StatusSources;
 use self::reading::StatusReading;
 use self::traffic::OwnTraffic;
-pub(crate) use self::traffic::{PageStart, TrafficReport};
+use self::traffic::TrafficReport;
 use super::message::{ok, set_header};
 use crate::merge::CallCounters;
 use crate::peers::{PeerReplies, StatusPeers};
@@ -231,7 +231,7 @@ impl StatusWorker {
 
             broadcast.drop_disconnected();
             let of_peers = match &self.peers {
-                Some(peers) if broadcast.shows_traffic() => peers.ask_traffic().await,
+                Some(peers) if broadcast.shows_traffic() => TrafficReport::of_peers(peers).await,
                 _ => PeerReplies::default(),
             };
 

@@ -1,21 +1,11 @@
 //! Failures that only the gateway which forwards a call can notice. Those of all gateways are added
 //! up before they are worded.
 
-use std::collections::BTreeSet;
-
-use serde::{Deserialize, Serialize};
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_registry::view::Function;
 
 use super::History;
-
-/// The present failures of the calls to one function, at one or more gateways.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct CallFailures {
-    ejected_pods: BTreeSet<String>,
-    /// A port of the pods for which calls by a Service wait.
-    closed_port: Option<u16>,
-}
+use crate::merge::CallFailures;
 
 impl CallFailures {
     /// Returns the failures at this gateway.
@@ -30,12 +20,6 @@ impl CallFailures {
             ejected_pods,
             closed_port: function.live.direct.closed_port(Tick::of(clock::now())),
         }
-    }
-
-    /// Adds the failures at another gateway.
-    pub(crate) fn add(&mut self, other: Self) {
-        self.ejected_pods.extend(other.ejected_pods);
-        self.closed_port = self.closed_port.max(other.closed_port);
     }
 
     /// Describes the closed port of the workload `name` in a sentence after a space, if it has one.

@@ -15,8 +15,9 @@ use slimfaas_scaler::explain::{
 };
 use slimfaas_store::Store;
 
+use super::History;
 use super::reading_time;
-use super::{CallFailures, History};
+use crate::merge::CallFailures;
 
 impl History {
     /// Returns the state of a function and the reason for it.

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use slimfaas_model::function::FunctionId;
 
 use super::{History, ReplicaStep};
-use crate::api::stream::PageStart;
+use crate::peers::{PageStart, PeerReplies, StatusPeers, StatusQuery};
 
 /// Functions in one page. Each takes up to 9 KiB, and a peer's reply may have 2 MiB.
 const PAGE_FUNCTIONS: usize = 128;
@@ -25,11 +25,19 @@ pub(crate) struct StepsPage {
     next: Option<PageStart>,
 }
 
+/// Asks all peers for their replica changes. A peer counts as missing unless all its pages arrive.
+pub(super) async fn ask(peers: &StatusPeers) -> PeerReplies<Vec<FunctionSteps>> {
+    let ask = |address| {
+        StepsPage::join(move |from| async move {
+            peers.call(address, &StatusQuery::Steps { from }).await
+        })
+    };
+    peers.ask_each(ask).await
+}
+
 impl StepsPage {
     /// Joins the pages of one gateway, each of which `fetch` returns.
-    pub(crate) async fn join<E, F>(
-        fetch: impl Fn(Option<PageStart>) -> F,
-    ) -> Result<Vec<FunctionSteps>, E>
+    async fn join<E, F>(fetch: impl Fn(Option<PageStart>) -> F) -> Result<Vec<FunctionSteps>, E>
     where
         F: Future<Output = Result<Self, E>>,
     {

@@ -19,7 +19,7 @@ use slimfaas_store::Store;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use super::{History, file};
+use super::{History, file, peer_steps};
 use crate::peers::StatusPeers;
 
 /// Name of the history file in the store's directory.
@@ -101,7 +101,7 @@ impl History {
         let Some(peers) = unasked_peers else {
             return;
         };
-        let replies = peers.ask_steps().await;
+        let replies = peer_steps::ask(peers).await;
 
         // Another new gateway knows the least.
         let histories = replies.received.into_iter().map(|(_, history)| history);

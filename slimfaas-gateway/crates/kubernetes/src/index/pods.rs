@@ -13,7 +13,7 @@ use slimfaas_kube_objects::object::{BARE_POD, PodOwner, Uid};
 use slimfaas_kube_objects::pod::{PodFacts, Stage};
 use slimfaas_kube_objects::workload::Workload;
 use slimfaas_model::access::visibility::Trust;
-use slimfaas_platform::clock::{self, Instant};
+use slimfaas_platform::clock::Instant;
 
 use super::multi_map::MultiMap;
 use super::tracked_pod::{PortUse, ReadyAge, ResizeState, Termination, ThawCheck, TrackedPod};
@@ -43,6 +43,8 @@ pub(crate) struct PodIndex {
     without_ip: MultiMap<Arc<str>, Uid>,
     /// The time of the latest changes; `None` during the first lists.
     now: Option<Instant>,
+    /// The same time in seconds since the Unix epoch.
+    unix_secs: i64,
     /// The times at which pods reach their next [`ReadyAge`] or [`Termination`].
     deadlines: BTreeSet<(Instant, Uid)>,
 }
@@ -123,16 +125,17 @@ impl PodIndex {
 
     /// Starts the deadline of a pod that is being deleted.
     fn note_termination(&mut self, pod: &mut TrackedPod) {
+        let Some(now) = self.now else { return };
         let Some(grace_end) = pod.facts.terminating_until else {
             return;
         };
 
         let since_epoch = |seconds: i64| Duration::from_secs(seconds.try_into().unwrap_or(0));
         let end = since_epoch(grace_end) + TERMINATION_MARGIN;
-        let remaining = end.saturating_sub(since_epoch(clock::utc().timestamp()));
+        let remaining = end.saturating_sub(since_epoch(self.unix_secs));
         if remaining.is_zero() {
             pod.termination = Termination::Overdue;
-        } else if let Some(deadline) = clock::now().checked_add(remaining) {
+        } else if let Some(deadline) = now.checked_add(remaining) {
             pod.termination = Termination::Due(deadline);
             self.deadlines
                 .insert((deadline, Uid::clone(&pod.facts.uid)));
@@ -141,10 +144,22 @@ impl PodIndex {
 
     /// Sets the time of the changes that follow, and returns the owners whose pods have reached
     /// a deadline. Pods that were ready before the first call count as ready for long.
-    pub(super) fn advance(&mut self, now: Instant) -> Vec<PodOwner> {
-        self.now = Some(now);
+    pub(super) fn advance(&mut self, now: Instant, unix_secs: i64) -> Vec<PodOwner> {
+        let is_first = self.now.replace(now).is_none();
+        self.unix_secs = unix_secs;
 
         let mut owners = Vec::new();
+        if is_first {
+            let mut listed = std::mem::take(&mut self.by_uid);
+            for pod in listed.values_mut() {
+                self.note_termination(pod);
+                if pod.termination == Termination::Overdue {
+                    owners.push(pod.facts.owner.clone());
+                }
+            }
+            self.by_uid = listed;
+        }
+
         while self.next_deadline().is_some_and(|deadline| deadline <= now)
             && let Some((_, uid)) = self.deadlines.pop_first()
         {

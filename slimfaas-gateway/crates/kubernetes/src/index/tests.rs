@@ -295,15 +295,18 @@ fn a_terminating_pod_ends_soon_after_its_grace_period_although_it_stays() {
     let running = pods(&index).remove(0);
 
     pod.stage = Stage::Terminating;
-    pod.terminating_until = Some(clock::utc().timestamp() + 600);
+    pod.terminating_until = Some(600);
     index.put_pod(pod.clone());
-    index.advance(clock::now() + grace_period);
+    let start = clock::now();
+    index.advance(start, 0);
+    index.advance(start + grace_period, 600);
     assert_eq!(running.find_end(&pods(&index)), None);
 
-    let affected = index.advance(clock::now() + grace_period + TERMINATION_MARGIN);
+    let affected = index.advance(start + grace_period + TERMINATION_MARGIN, 630);
     assert_eq!(affected, [Affected::workload(id("fib"))]);
     assert!(running.find_end(&pods(&index)).is_some());
 
+    pod.terminating_until = Some(1200);
     index.put_pod(pod);
     index.pods.remove(&uid("a"));
     assert_eq!(index.pods.next_deadline(), None);
@@ -685,7 +688,7 @@ fn a_dependency_is_ready_when_its_service_routes() {
     let mut workload = stateful_function("s", "fib");
     workload.replicas_ready = 1;
     index.put_workload(workload);
-    index.advance(start);
+    index.advance(start, 0);
 
     index.put_pod(unready_pod("a", "StatefulSet/fib", "10.0.0.1"));
     index.put_probe_result(&uid("a"), PASSED);
@@ -696,7 +699,7 @@ fn a_dependency_is_ready_when_its_service_routes() {
     assert!(!is_routable(&index));
     assert_eq!(index.workload_ready(&id("fib")), Some(false));
 
-    let affected = index.advance(start + ROUTING_DELAY);
+    let affected = index.advance(start + ROUTING_DELAY, 0);
     assert_eq!(affected, [Affected::workload(id("fib"))]);
     assert!(is_routable(&index));
     assert_eq!(index.workload_ready(&id("fib")), Some(true));
@@ -801,14 +804,14 @@ fn a_closed_port_is_awaited_for_a_limited_time() {
         set_group(&mut index);
         index.put_workload(workload);
         index.set_service(&uid("s"), service(DEMO, "fib"));
-        index.advance(start);
+        index.advance(start, 0);
 
         index.put_pod(unprobed_pod());
-        index.advance(start + ROUTING_DELAY);
+        index.advance(start + ROUTING_DELAY, 0);
         assert!(!is_routable(&index));
         assert_eq!(index.replicas(&id("fib")).probe_targets().len(), 1);
 
-        index.advance(start + PORT_WAIT_MAX);
+        index.advance(start + PORT_WAIT_MAX, 0);
         assert!(is_routable(&index));
         assert_eq!(states(&index, "fib"), [state]);
         assert_eq!(index.pods.next_deadline(), None);
@@ -825,7 +828,7 @@ fn a_workload_without_a_port_is_ready_when_kubernetes_says_so() {
         let mut index = index();
         set_group(&mut index);
         index.put_workload(workload);
-        index.advance(clock::now());
+        index.advance(clock::now(), 0);
         index.put_pod(PodFacts {
             ports: PodPorts::default(),
             ..unprobed_pod()

@@ -36,7 +36,6 @@ use crate::budget::Holding;
 use crate::client::admission::Admitted;
 use crate::client::streams::{Stream, Streams};
 use crate::client::timeouts::ConnectionActivity;
-use crate::forward::recent_caller::CallerLookup;
 use crate::rejection::{ConnectionLimit, Rejection};
 use crate::route::Home;
 use crate::wire::headers::{CALLBACK, X_FORWARDED_FOR, is_forwarded};
@@ -425,6 +424,21 @@ impl Connection {
         };
         counters.count(status, at);
         *cached = Some(counters);
+    }
+}
+
+/// A connection's last lookup of its caller.
+pub(crate) struct CallerLookup {
+    /// The called function; `None` if the result holds for all. An ingress controller calls many
+    /// over one connection, and a lookup takes locks.
+    pub(crate) target: Option<Arc<Live>>,
+    pub(crate) expires_at: Tick,
+}
+
+impl CallerLookup {
+    pub(crate) fn covers(&self, target: &Function, now: Tick) -> bool {
+        let is_for_target = |live| Arc::ptr_eq(live, &target.live);
+        now < self.expires_at && self.target.as_ref().is_none_or(is_for_target)
     }
 }
 

@@ -10,12 +10,11 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::scaling::schedule::WakeMode;
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_registry::PeerPod;
-use slimfaas_registry::live::Live;
 use slimfaas_registry::view::Function;
 use slimfaas_registry::waits::{RENEWAL_INTERVAL, WorkloadWait};
 
 use super::held_caller;
-use crate::context::connection::{Connection, IDENTIFY_INTERVAL};
+use crate::context::connection::{CallerLookup, Connection, IDENTIFY_INTERVAL};
 
 /// Time for which an unidentified caller is looked up again.
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -54,21 +53,6 @@ pub(crate) async fn identify_local_caller(connection: &Connection) {
 pub(crate) fn record(connection: &Connection, target: &Function) {
     if let CallerKind::Workload(caller) = identify(connection, target) {
         publish(connection, &caller, target);
-    }
-}
-
-/// A connection's last lookup of its caller.
-pub(crate) struct CallerLookup {
-    /// The called function; `None` if the result holds for all. An ingress controller calls many
-    /// over one connection, and a lookup takes locks.
-    target: Option<Arc<Live>>,
-    expires_at: Tick,
-}
-
-impl CallerLookup {
-    fn covers(&self, target: &Function, now: Tick) -> bool {
-        let is_for_target = |live| Arc::ptr_eq(live, &target.live);
-        now < self.expires_at && self.target.as_ref().is_none_or(is_for_target)
     }
 }
 

@@ -6,10 +6,11 @@ use std::rc::Rc;
 
 use http::uri::{Parts, Scheme};
 use http::{HeaderValue, Request, Response, Uri, Version, header, request};
-use hyper::client::conn::http2::{self, SendRequest};
+use hyper::client::conn::http2;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use slimfaas_registry::view::Endpoint;
 
+use super::h2_connection::{H2Connection, STREAMS_MAX};
 use super::offer::ForwardFailure;
 use super::pool::Pool;
 use super::response::{FunctionBody, failure_of};
@@ -20,10 +21,6 @@ use crate::wire::h2_limits::LimitedHttp2;
 /// memory, so it must fit the budget of a connection. Adaptive windows would grow to 16 MiB.
 const STREAM_WINDOW: u32 = 64 << 10;
 const CONNECTION_WINDOW: u32 = STREAMS_MAX * STREAM_WINDOW;
-
-/// Concurrent requests on one connection. With more, unread responses could take its whole window.
-/// A larger window would also let a function buffer more small frames in the gateway.
-const STREAMS_MAX: u32 = 32;
 
 /// Bytes of a request body that are buffered for a function that does not read, besides the last
 /// piece.
@@ -43,25 +40,6 @@ where
     )]
     fn execute(&self, future: F) {
         tokio::task::spawn_local(future);
-    }
-}
-
-/// A handle of a connection. The pool has one, and each request counts in `handles` until its
-/// response ends.
-#[derive(Clone)]
-pub(super) struct H2Connection {
-    sender: SendRequest<RequestBody>,
-    handles: Rc<()>,
-}
-
-impl H2Connection {
-    pub(super) fn is_closed(&self) -> bool {
-        self.sender.is_closed()
-    }
-
-    /// Returns whether the pool may give this connection to another request.
-    pub(super) fn has_room(&self) -> bool {
-        Rc::strong_count(&self.handles) <= STREAMS_MAX as usize
     }
 }
 

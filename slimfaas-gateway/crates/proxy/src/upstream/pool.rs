@@ -12,7 +12,7 @@ use slimfaas_registry::UrlFailure;
 use slimfaas_registry::view::Endpoint;
 
 use super::h1_connection::H1Connection;
-use super::h2::H2Connection;
+use super::h2_connection::H2Connection;
 use crate::client::admission::{Admission, SMALL_HEAD_BYTES};
 
 /// Limits of a pool and of its connections.

@@ -19,7 +19,8 @@ use slimfaas_registry::view::{Function, View};
 use super::rates::{
     CallRates, RateWindow, RecentCalls, RecentRequests, RequestHistogram, RequestRates, rounded,
 };
-use crate::history::CallFailures;
+use crate::merge::CallFailures;
+use crate::peers::{PageStart, PeerReplies, StatusPeers, StatusQuery};
 
 /// The source of an edge whose callers are not workloads of the cluster.
 pub(super) const OUTSIDE: &str = "outside";
@@ -82,26 +83,6 @@ pub(crate) struct TrafficPage {
     report: TrafficReport,
     /// `None` on the last page.
     next: Option<PageStart>,
-}
-
-/// The first function of a page. Pages are sorted by function.
-#[derive(Serialize, Deserialize)]
-pub(crate) struct PageStart {
-    namespace: String,
-    name: String,
-}
-
-impl PageStart {
-    pub(crate) fn at(function: &FunctionId) -> Self {
-        Self {
-            namespace: function.namespace.to_string(),
-            name: function.name.to_string(),
-        }
-    }
-
-    pub(crate) fn function(&self) -> FunctionId {
-        FunctionId::new(&self.namespace, &self.name)
-    }
 }
 
 /// The facts about a function that depend on the gateway through which it was called.
@@ -273,6 +254,16 @@ impl RecentFunction {
 }
 
 impl TrafficReport {
+    /// Asks all peers for their traffic. A peer counts as missing unless all its pages arrive.
+    pub(super) async fn of_peers(peers: &StatusPeers) -> PeerReplies<Self> {
+        let ask = |address| {
+            Self::from_pages(move |from| async move {
+                peers.call(address, &StatusQuery::Traffic { from }).await
+            })
+        };
+        peers.ask_each(ask).await
+    }
+
     /// Joins the pages of one gateway, each of which `fetch` returns.
     pub(crate) async fn from_pages<E, F>(fetch: impl Fn(Option<PageStart>) -> F) -> Result<Self, E>
     where

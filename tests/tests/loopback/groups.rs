@@ -279,6 +279,15 @@ fn why_names_a_wake_by_hand() -> Result<()> {
 }
 
 #[test]
+fn why_names_the_path_of_a_waking_request_as_no_wake_needs_it() -> Result<()> {
+    let gateway = start(&[member("web", "")])?;
+
+    gateway.get("/function/web/health")?;
+
+    wait_for(&gateway, "why shop --verbose", "web: GET /health")
+}
+
+#[test]
 fn commands_say_what_they_do_not_cover() -> Result<()> {
     let gateway = start(&[member("web", ""), function("single", "true", "")])?;
 

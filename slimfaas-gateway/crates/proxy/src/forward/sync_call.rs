@@ -68,7 +68,7 @@ pub(crate) async fn serve(
         }
     } else {
         waking_request::record(&connection, function, || {
-            describe_http(&head.method, head.uri.path(), user_agent(&head))
+            describe_http(&head.method, call.path.as_str(), user_agent(&head))
         });
         let at = outcome.record_activity(function);
         // A WebSocket may outlast the load under which it began.

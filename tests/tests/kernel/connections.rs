@@ -177,17 +177,13 @@ fn a_member_that_connects_before_it_is_known_is_recognized_by_its_address() {
         server.send(&format!("listen-plainly {POD}"))?;
         let _agent = node.setup.start_agent_with(&[])?;
 
-        // By default, the caller's address would be that of the gateway's pod.
-        let route = "ip route add local 127.0.0.2 dev lo src 127.0.0.3 table local";
-        node.network.run(&route.split(' ').collect::<Vec<_>>())?;
-
         let uid = "f".repeat(36);
         let mut early = Actor::start(&node.network.name, &container(&node.setup.node, &uid)?)?;
         ensure!(early.send(&format!("connect {POD}"))? == "connected");
         node.wait_report("the unknown caller counts", |report| report.open == 1)?;
 
         let mut worker = pod(&uid, "shop", "StatefulSet", "worker");
-        worker["status"]["podIP"] = "127.0.0.3".into();
+        worker["status"]["podIP"] = "127.0.0.1".into();
         node.setup.api.add_object("pods", worker);
         node.wait_report("the caller is a member", |report| {
             (report.open, report.version) == (0, 0) && report.members == ["worker"]
@@ -196,25 +192,6 @@ fn a_member_that_connects_before_it_is_known_is_recognized_by_its_address() {
         drop(server);
         node.wait_report("the connection's end is no use", |report| {
             (report.open, report.version, report.passive) == (0, 0, 0)
-        })
-    });
-}
-
-#[test]
-fn a_gateway_without_a_tag_is_recognized_by_its_address() {
-    with_fixture("a_gateway_without_a_tag", |fixture| {
-        let node = CountingNode::new(fixture)?;
-        let mut server = node.start("shop/orders")?;
-        server.send(&format!("listen-plainly {POD}"))?;
-        let _agent = node.setup.start_agent_with(&[])?;
-        node.wait_report("the pod is reported", |report| report.version == 0)?;
-
-        let unknown_pod = container(&node.setup.node, &"f".repeat(36))?;
-        let mut gateway = Actor::start(&node.network.name, &unknown_pod)?;
-        ensure!(gateway.send(&format!("connect {POD}"))? == "connected");
-
-        node.wait_report("its connection is no use", |report| {
-            (report.open, report.passive) == (0, 1)
         })
     });
 }

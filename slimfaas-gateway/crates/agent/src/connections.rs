@@ -83,9 +83,6 @@ pub(crate) struct CallingMember {
 pub(crate) struct CallingWorkload {
     pub(crate) owner: PodOwner,
     pub(crate) member: Option<CallingMember>,
-    /// The caller is a gateway that serves the called pod's namespace. The kernel recognizes one
-    /// only by its tag, which it lacks on a node without an agent.
-    pub(crate) is_gateway: bool,
 }
 
 /// The meaning of a caller's connections for the pod that it calls.
@@ -94,7 +91,7 @@ enum CallerRelation {
     User,
     /// The caller is in the pod's group.
     Member,
-    /// The caller is a replica, a monitor or a gateway, or `SlimFaas/NoWake` lists it.
+    /// The caller is a replica or a monitor, or `SlimFaas/NoWake` lists it.
     Passive,
 }
 
@@ -196,12 +193,9 @@ impl CountedCaller {
             return false;
         };
 
-        if let Some(workload) = &self.workload {
-            let owner = &workload.owner;
+        if let Some(CallingWorkload { owner, .. }) = &self.workload {
             let mut listed = access.passive.iter().chain(monitors);
-            // A gateway counts the calls that it forwards, and its scrapes are no use.
-            if workload.is_gateway
-                || *owner == pod.owner
+            if *owner == pod.owner
                 || listed.any(|caller| caller.selects(&owner.namespace, owner.caller_name()))
             {
                 return true;
@@ -258,7 +252,7 @@ impl PodCallers {
         &mut self,
         reading: CallerCounts,
         pods: &BTreeMap<CgroupId, &NodePod>,
-        identify: impl Fn(CallerKey, Option<&NodePod>) -> Option<CallingWorkload>,
+        identify: impl Fn(CallerKey) -> Option<CallingWorkload>,
         now: Duration,
     ) {
         let mut previous = std::mem::take(&mut self.pods);
@@ -267,7 +261,7 @@ impl PodCallers {
             let mut former_callers = previous.remove(&cgroup).unwrap_or_default();
             for (key, counts) in callers {
                 let mut caller = CountedCaller::new(key, counts, now);
-                caller.workload = identify(key, pods.get(&cgroup).copied());
+                caller.workload = identify(key);
                 if let Some(former) = former_callers.remove(&key) {
                     if caller.workload.is_none() && former.workload.is_some() {
                         caller.workload = former.workload;
@@ -503,7 +497,6 @@ mod tests {
         CallingWorkload {
             owner: PodOwner::new(namespace, "Deployment", name),
             member: None,
-            is_gateway: false,
         }
     }
 
@@ -547,7 +540,7 @@ mod tests {
         callers.update(
             reading,
             &[(DATABASE, &pod)].into(),
-            |key, _| workloads.get(&key).cloned(),
+            |key| workloads.get(&key).cloned(),
             now,
         );
         callers.report(&pod, DATABASE, total(direct, 99), now)
@@ -584,20 +577,6 @@ mod tests {
 
         let expected = [19, 18, 17, 16].map(|number| IpAddr::from([192, 0, 2, number]));
         assert_eq!(report.addresses, expected);
-    }
-
-    #[test]
-    fn a_gateway_without_a_tag_does_not_keep_a_pod_awake() {
-        let address = CallerKey::Address([192, 0, 2, 1].into());
-        let scrape = [(address, counts(1, 30))];
-        let gateway = CallingWorkload {
-            is_gateway: true,
-            ..outsider("slimfaas", "slimfaas")
-        };
-
-        let report = observe(&mut PodCallers::default(), &scrape, &[(address, gateway)]);
-
-        assert_eq!((report.open, report.passive, report.version), (0, 1, 0));
     }
 
     #[test]

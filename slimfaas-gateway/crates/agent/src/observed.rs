@@ -482,17 +482,6 @@ impl ObservedState {
         self.installation_with(&pod.owner.namespace, &CallerTraits::of(pod))
     }
 
-    /// Returns whether an address belongs only to a gateway that serves `namespace`.
-    pub(crate) fn is_gateway_address(&self, ip: IpAddr, namespace: &str) -> bool {
-        let mut pods = self.pods.at_address(ip).peekable();
-        pods.peek().is_some()
-            && pods.all(|pod| {
-                let installation = self.installation_of(pod);
-                let mut serving = self.authority.authorized_installations(namespace);
-                serving.any(|other| Some(other) == installation.as_ref())
-            })
-    }
-
     /// Returns the installation whose gateways have these traits. A function that shares their
     /// ServiceAccount is not one of them.
     pub(crate) fn installation_with(

@@ -138,7 +138,7 @@ impl UseSampler {
         self.callers.update(
             reading,
             &pods,
-            |caller, target| identify(caller, target, observed, policy),
+            |caller| identify(caller, observed, policy),
             now,
         );
 
@@ -266,7 +266,7 @@ impl UseSampler {
             let counted_workloads: BTreeSet<_> = callers
                 .iter()
                 .filter(|(_, counts)| connections::open_count(counts.open) > 0)
-                .filter_map(|(caller, _)| Some(identify(*caller, None, observed, policy)?.owner))
+                .filter_map(|(caller, _)| Some(identify(*caller, observed, policy)?.owner))
                 .collect();
             for (ip, count) in by_address {
                 // Even an empty entry keeps the caller's workload known once its pod has gone.
@@ -473,7 +473,6 @@ fn reported_pods(observed: &ObservedState) -> impl Iterator<Item = (&NodePod, &P
 
 fn identify(
     caller: CallerKey,
-    target: Option<&NodePod>,
     observed: &ObservedState,
     policy: &NodePolicy,
 ) -> Option<CallingWorkload> {
@@ -482,16 +481,8 @@ fn identify(
         CallerKey::Address(ip) => &observed.pods.at_address(ip).next()?.owner,
         CallerKey::Command => return None,
     };
-    let is_gateway = match (caller, target) {
-        (CallerKey::Address(ip), Some(target)) => {
-            observed.is_gateway_address(ip, &target.owner.namespace)
-        }
-        _ => false,
-    };
-
     Some(CallingWorkload {
         owner: owner.clone(),
-        is_gateway,
         member: policy.members.get(&caller).cloned(),
     })
 }

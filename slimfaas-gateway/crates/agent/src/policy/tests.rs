@@ -713,29 +713,3 @@ fn the_flags_of_a_workload_follow_its_role_and_trust() {
         assert_eq!(flags, expected, "{name} {is_function} {trust:?}");
     }
 }
-
-#[test]
-fn an_address_is_a_gateways_only_for_the_namespaces_that_it_serves() {
-    let mut observed = node();
-    let ip = IpAddr::from([10, 0, 0, 7]);
-    let at_address = |id, name| NodePod {
-        ip: Some(ip),
-        ..pod(id, ["n2", "shop", name], json!({}))
-    };
-    add(&mut observed, 1, ["n1", "shop", "orders"], private());
-    add(&mut observed, 2, ["n1", "bank", "ledger"], private());
-    assert!(!observed.is_gateway_address(ip, "shop"));
-
-    put(&mut observed, 3, at_address(3, "faas"));
-    plan(&mut observed);
-    let (at, request) = observed.authority.next_review().cloned().unwrap();
-    observed
-        .authority
-        .record(&request, ReviewResult::Allowed, at);
-    assert!(observed.is_gateway_address(ip, "shop"));
-    assert!(!observed.is_gateway_address(ip, "bank"));
-
-    // Another pod has got the address, and the gateway's deletion has not been seen yet.
-    put(&mut observed, 4, at_address(4, "client"));
-    assert!(!observed.is_gateway_address(ip, "shop"));
-}

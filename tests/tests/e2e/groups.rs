@@ -151,7 +151,7 @@ fn sleep_respects_work_and_consent() -> Result<()> {
         GroupScenario::new("nohup", work::a_process_left_by_exec_finishes),
         GroupScenario::new("idle", work::idle_servers_delay_no_stop),
         GroupScenario::new("valkey", consent::a_valkey_cluster_stays_up),
-        GroupScenario::new("reverted", consent::an_undone_stop_is_not_repeated),
+        GroupScenario::new("exclusive", consent::a_deployment_with_a_claim_stays_up),
         GroupScenario::new("limited", abilities::schedules_work_without_a_relay)
             .copies(abilities::LIMITS.len()),
         GroupScenario::new("selection", selection::a_label_is_enough_to_sleep),

@@ -187,7 +187,6 @@ impl SleepObject {
             former: self.value.clone(),
             applied,
             woken: None,
-            stop_undone: self.record.as_ref().is_some_and(|old| old.stop_undone),
         }
     }
 

@@ -17,8 +17,8 @@ mod sleep;
 mod traffic;
 
 pub use self::conflict::{
-    CLAIM_RISK_ADVICE, Conflict, DataLoss, FreezeConflict, FurtherRisk, Ineligible, Mesh,
-    MeshEffect, PolicyConflict, PortAmbiguity, PreventedStop, ReleaseConflict,
+    Conflict, DataLoss, FreezeConflict, FurtherRisk, Ineligible, Mesh, MeshEffect, PolicyConflict,
+    PortAmbiguity, PreventedStop, ReleaseConflict,
 };
 pub use self::input::{
     AgentSupport, BoundService, ClaimRisk, ContainerPort, GatewayTraits, PlanInput, PodData,

@@ -7,7 +7,7 @@ use slimfaas_api_server_model::managers_of;
 
 use crate::application::{Component, LAST_APPLIED, tag_of};
 use crate::callers::REPORT_PERIOD;
-use crate::cluster::kubelet::{is_ready, is_terminating};
+use crate::cluster::kubelet::is_terminating;
 use crate::cluster::{ClusterClient, ComponentWrite, MemberStop, SimulatedCluster};
 use crate::owner::{ArgoSetting, DeployTool};
 use crate::timeline::{Millis, Timeline};
@@ -27,10 +27,6 @@ pub(crate) struct SleepOracle {
     pub(crate) ignores_calls: bool,
     /// The end of the last stall of a watch of pods.
     pub(crate) pods_stale_until: Millis,
-    /// The owner has scaled the cache up from zero, which may have undone a stop.
-    pub(crate) has_owner_restarted_cache: bool,
-    /// The gateways' stops of the cache, except for those that take back an early start.
-    pub(crate) cache_stops: u32,
     tool: DeployTool,
     /// The last replicas other than zero that the owner has written.
     last_running: BTreeMap<Component, u64>,
@@ -58,8 +54,6 @@ impl SleepOracle {
             is_uninstalling: false,
             ignores_calls: false,
             pods_stale_until: 0,
-            has_owner_restarted_cache: false,
-            cache_stops: 0,
             tool,
             last_running: BTreeMap::new(),
             declared_zero: BTreeSet::new(),
@@ -94,9 +88,6 @@ impl SleepOracle {
         time: &mut Timeline,
     ) {
         self.observe_start(write, cluster);
-        if write.component == Component::Cache && !write.before.is_null() {
-            self.observe_cache(write, cluster);
-        }
 
         if let ClusterClient::Owner { declares } = write.client {
             match (self.tool, declares) {
@@ -125,21 +116,6 @@ impl SleepOracle {
 
         if write.replicas_before() != write.replicas_after() {
             self.last_resize = time.now;
-        }
-    }
-
-    fn observe_cache(&mut self, write: &ComponentWrite, cluster: &SimulatedCluster) {
-        let pods = cluster.pods(Component::Cache);
-        let is_settled = !pods.is_empty() && pods.iter().all(|pod| is_ready(pod));
-
-        match (
-            write.client,
-            write.replicas_before(),
-            write.replicas_after(),
-        ) {
-            (ClusterClient::Owner { .. }, 0, 1) => self.has_owner_restarted_cache = true,
-            (ClusterClient::Gateway { .. }, 1, 0) if is_settled => self.cache_stops += 1,
-            _ => {}
         }
     }
 

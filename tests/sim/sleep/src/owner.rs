@@ -74,12 +74,7 @@ impl DeclaredState {
                 self.field = Some(2);
                 self.has_consent = false;
             }
-            (GroupSituation::UndoneStop, Cache) => {
-                self.field = Some(1);
-                self.has_consent = false;
-            }
-            // Argo CD would otherwise wake the group before the cache's turn to stop.
-            (GroupSituation::UndoneStop, _) => self.field = None,
+            (GroupSituation::ExclusiveClaim, Cache) => self.has_consent = false,
             _ => {}
         }
     }
@@ -112,12 +107,7 @@ impl DeployTool {
         loop {
             let tool = Self::choose(time);
             let undoes_stops = matches!(tool, Self::ArgoCd(_, ArgoSetting::None));
-            let fits = match situation {
-                Some(GroupSituation::UndoneStop) => undoes_stops,
-                Some(_) => !undoes_stops,
-                None => true,
-            };
-            if fits {
+            if situation.is_none() || !undoes_stops {
                 return tool;
             }
         }
@@ -204,9 +194,11 @@ impl ApplicationOwner {
                 Broker => usual,
                 _ => time.one_of(&[usual, usual, None]),
             };
+            let consents = matches!(component, Cache | Database) && time.chance(0.5);
             let mut state = DeclaredState {
                 tag: "v0".to_owned(),
-                has_consent: matches!(component, Cache | Database) && time.chance(0.5),
+                // The cache would otherwise never stop.
+                has_consent: consents || component == Cache,
                 field,
             };
             if let Some(situation) = situation {

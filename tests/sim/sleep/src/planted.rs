@@ -29,7 +29,7 @@ pub enum SleepBug {
     WorkAsUse,
     /// The gateways see a consent that the owner has not given.
     ForgedConsent,
-    /// A restart of all gateways loses failed rollouts, undone stops, holds and the times of stops.
+    /// A restart of all gateways loses failed rollouts, holds and the times of stops.
     VolatileState,
     /// The report takes no samples.
     UnsampledTime,
@@ -77,7 +77,6 @@ pub(crate) fn lose_state(api: &mut ApiServerModel) {
                 .as_str()
                 .unwrap_or_default()
                 .replace(r#""failed":"#, r#""lost":"#)
-                .replace(r#""stopUndone":"#, r#""lost":"#)
                 .replace(r#""since":"#, r#""since":0,"lost":"#)
                 .replace("awake until", "lost");
             api.merge(&key, &json!({"data": {name: text}}));

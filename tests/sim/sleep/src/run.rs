@@ -261,7 +261,7 @@ fn check_wake(world: &mut SleepWorld) -> Checked {
 }
 
 fn check_sleep(world: &mut SleepWorld) -> Checked {
-    idle::check(&world.owner, &world.cluster, &world.oracle)
+    idle::check(&world.owner, &world.cluster)
 }
 
 fn check_off(world: &mut SleepWorld) -> Checked {

@@ -11,8 +11,8 @@ pub enum GroupSituation {
     StuckJob,
     /// A pod computes for many idle timeouts.
     Busy,
-    /// Argo CD starts a Deployment with an exclusive claim after its stop.
-    UndoneStop,
+    /// A Deployment has an exclusive claim, and no consent to a stop.
+    ExclusiveClaim,
     /// A pod computes for ever.
     Spinning,
     /// A StatefulSet has two pods, and no consent to a stop.
@@ -29,7 +29,7 @@ impl GroupSituation {
     const ALL: [Self; 9] = [
         Self::FailedRollout,
         Self::Busy,
-        Self::UndoneStop,
+        Self::ExclusiveClaim,
         Self::Spinning,
         Self::PossibleCluster,
         Self::Held,
@@ -49,7 +49,7 @@ impl GroupSituation {
     /// Returns the members besides `web`, if the situation needs particular ones.
     pub(crate) fn backends(self) -> Option<&'static [Component]> {
         match self {
-            Self::UndoneStop => Some(&[Component::Cache]),
+            Self::ExclusiveClaim => Some(&[Component::Cache]),
             Self::PossibleCluster => Some(&[Component::Database, Component::Worker]),
             _ => None,
         }

@@ -100,9 +100,9 @@ fn finds_a_stop_of_a_cluster_without_consent() {
 }
 
 #[test]
-fn finds_a_stop_that_provokes_argo_cd_twice() {
+fn finds_a_stop_of_an_exclusive_claim_without_consent() {
     check_in(
-        Some(GroupSituation::UndoneStop),
+        Some(GroupSituation::ExclusiveClaim),
         SleepBug::ForgedConsent,
         "consent",
     );
@@ -112,15 +112,6 @@ fn finds_a_stop_that_provokes_argo_cd_twice() {
 fn finds_a_restart_that_forgets_a_failed_rollout() {
     check_in(
         Some(GroupSituation::FailedRollout),
-        SleepBug::VolatileState,
-        "restart",
-    );
-}
-
-#[test]
-fn finds_a_restart_that_forgets_an_undone_stop() {
-    check_in(
-        Some(GroupSituation::UndoneStop),
         SleepBug::VolatileState,
         "restart",
     );

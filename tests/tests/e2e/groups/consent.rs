@@ -36,39 +36,20 @@ pub(super) fn a_valkey_cluster_stays_up(app: &Application<'_>) -> Result<()> {
     sleeps_with_consent(app, "statefulset/valkey")
 }
 
-pub(super) fn an_undone_stop_is_not_repeated(app: &Application<'_>) -> Result<()> {
+pub(super) fn a_deployment_with_a_claim_stays_up(app: &Application<'_>) -> Result<()> {
     app.deploy(&[REDIS, POSTGRES])?;
+    app.fixture
+        .kubectl(&["annotate", "deployment/redis", "SlimFaas/SafeToStop-"])?;
     wait_for_reply(app, "redis", &["set", "order", "book"], "OK")?;
-    app.form_group(IDLE)?;
-    app.wait_asleep()?;
-
-    // Argo CD's self-heal sends this patch if it lacks its setting.
-    app.fixture.kubectl(&[
-        "patch",
-        "deployment/redis",
-        "--field-manager=argocd-controller",
-        r#"--patch={"spec": {"replicas": 1}}"#,
-    ])?;
-
-    // The CLI has only the record to go by, like a gateway after a restart.
-    wait("the start is recorded", TIMEOUT, || {
-        expect_obstacle(app, "has undone its stop").map(Some)
-    })?;
+    expect_obstacle(app, "two pods on its volume")?;
     let pod = wait("Redis is ready", TIMEOUT, || {
         app.ready_pod("redis").map(Some)
     })?;
 
     // Both members have a claim, so they would stop in the same step.
-    let postgres = format!("--host={}", app.dns_name("postgres"));
-    let query = ["psql", &postgres, "--username=postgres", "--command=select"];
-    wait("PostgreSQL answers", TIMEOUT, || {
-        app.installation.run_client(&query).map(Some)
-    })?;
+    app.form_group(IDLE)?;
     wait_stopped(app, "postgres")?;
-    ensure!(
-        app.ready_pod("redis")?.uid == pod.uid,
-        "Redis was stopped again"
-    );
+    ensure!(app.ready_pod("redis")?.uid == pod.uid, "Redis was stopped");
     wait_for_reply(app, "redis", &["get", "order"], "book")?;
 
     sleeps_with_consent(app, "deployment/redis")

@@ -172,10 +172,11 @@ fn role_annotations(role: WorkloadRole) -> Value {
         WorkloadRole::ExternalClient
         | WorkloadRole::InternalClient
         | WorkloadRole::ApplicationWithIngress
-        | WorkloadRole::ApplicationWithSchedule
-        | WorkloadRole::ApplicationWithClaim => json!({}),
-        // A StatefulSet without a claim would stay up, to protect its data.
-        WorkloadRole::Application => json!({"SlimFaas/SafeToStop": "true"}),
+        | WorkloadRole::ApplicationWithSchedule => json!({}),
+        // A StatefulSet without a claim, or a Deployment with one, would stay up to protect its data.
+        WorkloadRole::Application | WorkloadRole::ApplicationWithClaim => {
+            json!({"SlimFaas/SafeToStop": "true"})
+        }
         WorkloadRole::FreezingFunction => json!({
             "SlimFaas/Function": "true",
             "SlimFaas/FreezeSeconds": ONE_DAY,

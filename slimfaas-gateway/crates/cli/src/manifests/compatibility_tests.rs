@@ -255,7 +255,7 @@ fn pod_template(features: &[Feature]) -> Value {
             "containers": [
                 {"name": "main", "ports": [{"containerPort": 80}], "volumeMounts": [mount]},
             ],
-            "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "orders"}}],
+            "volumes": [{"name": "data", "nfs": {"server": "files", "path": "/orders"}}],
         },
     })
 }

@@ -9,7 +9,7 @@ use slimfaas_config::annotations;
 use slimfaas_kube_objects::pod::{PodFacts, Stage};
 use slimfaas_kube_objects::pod_spec::data;
 use slimfaas_kube_objects::workload::Workload;
-use slimfaas_model::plan::{CLAIM_RISK_ADVICE, ClaimRisk, PodDrain, PreventedStop};
+use slimfaas_model::plan::{PodDrain, PreventedStop};
 use slimfaas_model::scaling::group::{DEFAULT_GRACE_PERIOD, SleepAbility};
 use slimfaas_model::time::cron_job::CronJobTiming;
 use slimfaas_registry::decision::Reason;
@@ -214,13 +214,6 @@ impl GroupPreview {
             match fate {
                 MemberFate::Stops { step } => {
                     self.sleeps.push(SleepingMember::new(object, member, step));
-                    if member.plan.sleep.claim_risk == ClaimRisk::Possible {
-                        let message = format!(
-                            "a release or a GitOps tool that starts it during its stop can put two \
-                             pods on its volume, and lose writes; {CLAIM_RISK_ADVICE}"
-                        );
-                        findings.push(Finding::warning(object, message));
-                    }
                     if may_have_outbound_work(member) {
                         let message = format!("has no Service: {OUTBOUND_WORK_ADVICE}");
                         findings.push(Finding::new(Severity::Note, object, message));

@@ -77,7 +77,7 @@ spec: {selector: {app: POOL}, ports: [{name: sql, port: 6432}]}
 ---
 apiVersion: apps/v1
 kind: Deployment
-metadata: {name: BROKER}
+metadata: {name: BROKER, annotations: {SlimFaas/SafeToStop: "true"}}
 spec:
   selector: {matchLabels: {app: BROKER}}
   template:

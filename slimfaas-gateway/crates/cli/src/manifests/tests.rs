@@ -1209,7 +1209,8 @@ fn the_preview_promises_only_a_declared_grace_period() {
 
 #[test]
 fn warns_of_a_drain_that_would_put_two_pods_on_one_claim() {
-    let mut member = annotated(function("web"), "DrainSeconds", "90");
+    let member = annotated(function("web"), "DrainSeconds", "90");
+    let mut member = annotated(member, "SafeToStop", "true");
     let pod = &mut member["spec"]["template"]["spec"];
     pod["volumes"] = json!([{"name": "files", "persistentVolumeClaim": {"claimName": "a"}}]);
     pod["containers"][0]["volumeMounts"] = json!([{"name": "files", "mountPath": "/files"}]);
@@ -1516,44 +1517,39 @@ fn a_function_of_several_named_pods_needs_consent_unless_load_adds_them() {
 }
 
 #[test]
-fn a_claim_that_two_pods_could_write_is_named_and_stays_up_after_an_undone_stop() {
-    let warning = Some(Severity::Warning);
+fn a_deployment_with_a_claim_for_one_pod_stays_up_until_its_owner_consents() {
+    let plain = deployment("db", "serve");
+    let consenting = annotated(plain.clone(), "SafeToStop", "true");
+    let several = patched(plain.clone(), json!({"spec": {"replicas": 2}}));
+    let scaled = |limit: &str| on_pods(on_pods(plain.clone(), "Function", "true"), "Scale", limit);
 
-    for (kind, mode, consent, stop_undone, expected) in [
-        ("Deployment", "ReadWriteOnce", "false", false, warning),
-        ("Deployment", "ReadWriteOnce", "false", true, warning),
-        ("Deployment", "ReadWriteOnce", "true", true, None),
-        ("Deployment", "ReadWriteOncePod", "false", true, None),
-        ("Deployment", "ReadWriteMany", "false", true, None),
-        ("StatefulSet", "ReadWriteOnce", "false", true, None),
+    for (mut member, mode, stays_up) in [
+        (plain.clone(), "ReadWriteOnce", true),
+        (plain.clone(), "ReadWriteOncePod", false),
+        (plain.clone(), "ReadWriteMany", false),
+        (consenting, "ReadWriteOnce", false),
+        (several, "ReadWriteOnce", false),
+        (scaled(r#"{"ReplicaMax": 3}"#), "ReadWriteOnce", false),
+        (scaled(r#"{"ReplicaMax": 1}"#), "ReadWriteOnce", true),
+        (
+            workload("StatefulSet", "db", "serve"),
+            "ReadWriteOnce",
+            false,
+        ),
     ] {
-        let mut member = annotated(workload(kind, "db", "serve"), "SafeToStop", consent);
         let pod = &mut member["spec"]["template"]["spec"];
         pod["volumes"] = json!([{"name": "data", "persistentVolumeClaim": {"claimName": "a"}}]);
         pod["containers"][0]["volumeMounts"] = json!([{"name": "data", "mountPath": "/data"}]);
-        let claim = object(
-            "v1",
-            "PersistentVolumeClaim",
-            "a",
-            json!({"accessModes": [mode]}),
-        );
-        let record = json!({"gateway": "slimfaas", "uid": "db", "stopUndone": stop_undone});
-        let records = json!({
-            "apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "slimfaas-sleep"},
-            "data": {"deployment.db": record.to_string(), "statefulset.db": record.to_string()},
-        });
+        let spec = json!({"accessModes": [mode]});
+        let claim = object("v1", "PersistentVolumeClaim", "a", spec);
 
-        let report = as_group(vec![member, service("db", "tcp"), claim, records]);
+        let report = as_group(vec![member.clone(), service("db", "tcp"), claim]);
 
-        let mut findings = report.findings.iter();
-        let found = findings.find(|finding| finding.message.contains("two pods on its volume"));
-        assert_eq!(
-            found.map(|finding| finding.severity),
-            expected,
-            "{kind} {mode}"
-        );
-        let stays_up = stop_undone && expected.is_some();
-        assert_eq!(report.groups[0].sleeps.is_empty(), stays_up);
+        let group = &report.groups[0];
+        let mut obstacles = group.stays_up.iter();
+        let is_named = obstacles.any(|found| found.reason.contains("two pods on its volume"));
+        assert_eq!(is_named, stays_up, "{mode} {member}");
+        assert_eq!(group.sleeps.is_empty(), stays_up, "{mode} {member}");
     }
 }
 

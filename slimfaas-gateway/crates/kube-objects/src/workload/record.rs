@@ -61,9 +61,6 @@ pub struct ObjectRecord {
     /// The time at which a gateway found that the last sleep had ended, in Unix seconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub woken: Option<i64>,
-    /// Another client has undone a stop, which put the workload's claim at risk.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub stop_undone: bool,
 }
 
 /// The pod templates of a workload whose outcome its status does not keep.

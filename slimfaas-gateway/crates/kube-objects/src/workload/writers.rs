@@ -72,7 +72,7 @@ pub fn gitops_tool(metadata: &ObjectMeta) -> Option<GitOpsTool> {
 }
 
 /// Returns the GitOps tool that writes as this field manager.
-pub fn tool_of_manager(manager: &str) -> Option<GitOpsTool> {
+fn tool_of_manager(manager: &str) -> Option<GitOpsTool> {
     match manager {
         "kustomize-controller" => Some(GitOpsTool::FluxKustomization),
         "helm-controller" => Some(GitOpsTool::FluxHelmRelease),

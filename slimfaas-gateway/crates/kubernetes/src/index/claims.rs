@@ -32,19 +32,21 @@ impl ClaimIndex {
         !workload.lifecycle.has_stable_pods && (workload.recreates || has_exclusive_claim)
     }
 
-    pub(crate) fn risk(&self, workload: &Workload, spec: &FunctionSpec) -> ClaimRisk {
+    /// Returns the risk for a workload that runs `pods` while it is awake and without load.
+    pub(super) fn risk(&self, workload: &Workload, spec: &FunctionSpec, pods: u32) -> ClaimRisk {
         let modes: Vec<_> = self.access_modes(workload).collect();
         let has_read_write_once = modes.contains(&None);
         let is_prevented = workload.lifecycle.has_stable_pods
+            || workload.lifecycle.stops_by_operator
             || modes.contains(&Some(ClaimAccess::ReadWriteOncePod));
-        let has_consent = spec.is_safe_to_stop || workload.lifecycle.stops_by_operator;
-        if !has_read_write_once || is_prevented || has_consent {
-            return ClaimRisk::None;
-        }
 
-        match &workload.record {
-            Some(record) if record.stop_undone => ClaimRisk::Provoked,
-            _ => ClaimRisk::Possible,
+        let scale = spec.scale.as_ref();
+        let shares_claim = pods > 1 || scale.is_some_and(|scale| scale.replicas_max != Some(1));
+
+        if !has_read_write_once || is_prevented || shares_claim {
+            ClaimRisk::None
+        } else {
+            ClaimRisk::Possible
         }
     }
 

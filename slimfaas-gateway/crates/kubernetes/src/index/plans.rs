@@ -30,13 +30,15 @@ pub(super) fn plan_assuming(
 ) -> Option<FunctionPlan> {
     let workload = &index.workloads.function(id)?.workload;
     let pod_release_conflict = index.replicas(id).release_conflict();
+    let pods = pods_when_awake(workload, &parsed.spec);
+    let has_named_pods = KindInfo::of(workload.kind).has_stable_pods;
     let traits = WorkloadTraits {
         name: &id.name,
         pod: &workload.function.as_ref()?.pod,
         can_surge: workload.can_surge,
         excludes_overlap: index.claims.excludes_overlap(workload),
-        claim_risk: index.claims.risk(workload, &parsed.spec),
-        named_pods: named_pods(workload, &parsed.spec),
+        claim_risk: index.claims.risk(workload, &parsed.spec, pods),
+        named_pods: if has_named_pods { pods } else { 0 },
         lifecycle: &workload.lifecycle,
         pod_release_conflict: pod_release_conflict.as_ref(),
         blocking_budget: index
@@ -163,14 +165,10 @@ fn bound_services<'a>(
     bound
 }
 
-fn named_pods(workload: &Workload, spec: &FunctionSpec) -> u32 {
-    if KindInfo::of(workload.kind).has_stable_pods {
-        let sleep = record_rules::current_sleep(workload, spec);
-        let replicas = sleep.map_or(workload.replicas_requested, |sleep| sleep.from);
-        replicas.max(spec.replicas_at_start)
-    } else {
-        0
-    }
+fn pods_when_awake(workload: &Workload, spec: &FunctionSpec) -> u32 {
+    let sleep = record_rules::current_sleep(workload, spec);
+    let replicas = sleep.map_or(workload.replicas_requested, |sleep| sleep.from);
+    replicas.max(spec.replicas_at_start)
 }
 
 /// Returns the namespace and the name of a workload's group.

@@ -270,8 +270,7 @@ impl SleepClient {
             return Err(RequestError::Outdated);
         }
 
-        let mut record = record_of_stop(object, gateway);
-        record.stop_undone = true;
+        let record = record_of_stop(object, gateway);
 
         // The first aborts only gain time, since the ReplicaSet still replaces those pods.
         let (_aborted, stopped) = futures::join!(

@@ -579,17 +579,8 @@ impl SleepReconciler {
             return Some(SleepWrite::of(object, action, overlap));
         }
 
-        if let Some(spec) = spec {
-            if is_started_early(index, workload) {
-                return Some(SleepWrite::PostponeStart(object));
-            }
-
-            let risk = index.claims.risk(workload, spec);
-            let owner = workload.as_owner();
-            let pods = index.pods.owned_by(&owner);
-            if let Some(record) = overlap::decide_record(workload, risk, pods, now) {
-                return Some(SleepWrite::WriteRecord(object, record));
-            }
+        if spec.is_some() && is_started_early(index, workload) {
+            return Some(SleepWrite::PostponeStart(object));
         }
 
         let action = match spec {

@@ -32,7 +32,6 @@ fn record() -> ObjectRecord {
         former: None,
         applied: None,
         woken: None,
-        stop_undone: false,
     }
 }
 

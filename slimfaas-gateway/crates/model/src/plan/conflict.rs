@@ -8,10 +8,6 @@ use crate::spec::FunctionSpec;
 
 const WAKE_ON_SERVICE: &str = "SlimFaas/WakeOnService";
 
-/// The remedies for a [`ClaimRisk`](super::ClaimRisk).
-pub const CLAIM_RISK_ADVICE: &str = "use a StatefulSet or a ReadWriteOncePod claim, or accept the \
-    risk with SlimFaas/SafeToStop: \"true\"; see docs/guides/groups.md#deployments-with-a-claim";
-
 /// A feature that a function asks for, and does not get.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Conflict {
@@ -134,13 +130,13 @@ pub enum Conflict {
          SlimFaas/SafeToStop: \"true\" on the workload"
     )]
     MayBeCluster,
-    /// Each further stop would risk two writers on one volume.
+    /// Kubernetes would start a pod while the stopped one still writes to the same claim.
     #[error(
-        "another client has undone its stop, which can put two pods on its \
-         volume; {}",
-        CLAIM_RISK_ADVICE
+        "a release or a GitOps tool that starts it during its stop can put two pods on its volume; \
+         use a StatefulSet or a ReadWriteOncePod claim, or accept the risk with \
+         SlimFaas/SafeToStop: \"true\"; see docs/guides/groups.md#deployments-with-a-claim"
     )]
-    StopUndone,
+    ExclusiveClaim,
     /// A drain deletes a pod before the scale-down, so a replacement would run beside it.
     #[error(
         "the pods keep their own grace period, since a drain would start a second pod despite the \
@@ -213,7 +209,7 @@ impl Conflict {
             Self::RequestsKept(_) => "SlimFaas/ReleaseRequests",
             Self::LosesData(..)
             | Self::MayBeCluster
-            | Self::StopUndone
+            | Self::ExclusiveClaim
             | Self::CalledByApiServer(_)
             | Self::BehindApiExtension(_) => "SlimFaas/SafeToStop",
             Self::Operated(_) | Self::OversizedObject(_) => "SlimFaas/Group",
@@ -245,7 +241,7 @@ impl Conflict {
         match self {
             Self::LosesData(..)
             | Self::MayBeCluster
-            | Self::StopUndone
+            | Self::ExclusiveClaim
             | Self::CalledByApiServer(_)
             | Self::BehindApiExtension(_)
             | Self::Operated(_)
@@ -355,7 +351,7 @@ pub enum FurtherRisk {
     /// See [`Conflict::MayBeCluster`].
     #[error("its pods may be a cluster that does not form again after all of them were down")]
     Cluster,
-    /// See [`ClaimRisk`](super::ClaimRisk).
+    /// See [`Conflict::ExclusiveClaim`].
     #[error("a start during its stop can put two pods on its volume")]
     TwoWriters,
 }

@@ -90,12 +90,10 @@ pub struct WorkloadTraits<'a> {
 /// The risk that another client starts a pod while a stopped one still writes to the same claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClaimRisk {
-    /// There is no exclusive claim, Kubernetes prevents a second pod, or the owner has consented.
+    /// No claim is for one pod only, or Kubernetes prevents a second pod.
     None,
     /// The gateway could only race the kubelet to take that start back.
     Possible,
-    /// A client has undone an earlier stop, and would probably undo the next one.
-    Provoked,
 }
 
 /// The properties of a workload that decide what scaling it down sets off.

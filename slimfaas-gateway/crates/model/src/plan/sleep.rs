@@ -28,8 +28,6 @@ pub struct SleepMethod {
     pub has_minimum: bool,
     /// The pods can write to a volume claim.
     pub has_claim: bool,
-    /// The risk of a start by another client during a stop.
-    pub claim_risk: ClaimRisk,
     /// A Service leads callers other than scrapers to the pods.
     pub has_service: bool,
     /// The grace period of the pods when they stop for sleep.
@@ -92,7 +90,6 @@ pub(super) fn resolve(
             keeps_group_up: false,
             has_minimum,
             has_claim: false,
-            claim_risk: ClaimRisk::None,
             has_service: false,
             drain: PodDrain::None,
         };
@@ -129,7 +126,6 @@ pub(super) fn resolve(
         keeps_group_up: is_member && (is_behind_mesh || is_unwakeable || may_block_wakes),
         has_minimum,
         has_claim: workload.pod.has_claim,
-        claim_risk: workload.claim_risk,
         has_service: has_service(input, workload),
         drain: resolve_drain(input, workload, conflicts),
     }
@@ -164,8 +160,8 @@ fn harm_of_stopping(input: &PlanInput<'_>, workload: WorkloadTraits<'_>) -> Opti
         Some(Conflict::LosesData(loss, further_risks(spec, workload)))
     } else if may_be_cluster(spec, workload) {
         Some(Conflict::MayBeCluster)
-    } else if workload.claim_risk == ClaimRisk::Provoked {
-        Some(Conflict::StopUndone)
+    } else if workload.claim_risk == ClaimRisk::Possible {
+        Some(Conflict::ExclusiveClaim)
     } else {
         None
     }
@@ -188,7 +184,7 @@ fn further_risks(spec: &FunctionSpec, workload: WorkloadTraits<'_>) -> Vec<Furth
     if may_be_cluster(spec, workload) {
         risks.push(FurtherRisk::Cluster);
     }
-    if workload.claim_risk != ClaimRisk::None {
+    if workload.claim_risk == ClaimRisk::Possible {
         risks.push(FurtherRisk::TwoWriters);
     }
     risks

@@ -1,31 +1,31 @@
-//! Without the owner's consent, no gateway stops a StatefulSet of several pods. Nor does it stop a
-//! Deployment with an exclusive claim again after a GitOps tool has undone its stop.
+//! Without the owner's consent, no gateway stops a StatefulSet of several pods, or a Deployment
+//! with an exclusive claim.
 
 use super::{Checked, violated};
 use crate::application::Component;
-use crate::cluster::{ClusterClient, ComponentWrite, SimulatedCluster};
-use crate::oracle::SleepOracle;
+use crate::cluster::{ClusterClient, ComponentWrite};
 use crate::owner::ApplicationOwner;
 
-const NAME: &str = "consent";
-
 pub(crate) fn check(write: &ComponentWrite, owner: &ApplicationOwner) -> Checked {
-    let (ClusterClient::Gateway { .. }, Component::Database) = (write.client, write.component)
-    else {
+    let ClusterClient::Gateway { .. } = write.client else {
         return Ok(());
     };
 
+    let component = write.component;
     let pods = write.replicas_before();
-    if pods > 1 && write.replicas_after() < pods && !owner.declared[&write.component].has_consent {
-        return violated(NAME, format!("a StatefulSet of {pods} pods was stopped"));
+    if write.replicas_after() < pods && is_missing(owner, component, pods) {
+        let problem = format!("{component:?} was stopped with {pods} pods");
+        return violated("consent", problem);
     }
     Ok(())
 }
 
-/// Checks that the cache runs, after exactly one stop.
-pub(crate) fn check_stopped_once(cluster: &SimulatedCluster, oracle: &SleepOracle) -> Checked {
-    match (cluster.replicas(Component::Cache), oracle.cache_stops) {
-        (1, 1) => Ok(()),
-        (replicas, stops) => violated(NAME, format!("Cache is at {replicas} after {stops} stops")),
-    }
+/// Returns whether a component with this many pods lacks a consent that its stop needs.
+pub(crate) fn is_missing(owner: &ApplicationOwner, component: Component, pods: u64) -> bool {
+    let is_needed = match component {
+        Component::Database => pods > 1,
+        Component::Cache => true,
+        _ => false,
+    };
+    is_needed && !owner.declared[&component].has_consent
 }

@@ -1,5 +1,5 @@
 //! A restart of the gateways changes no decision. It wakes nothing that sleeps and stops nothing
-//! that is kept up, so it forgets no failure, hold or undone stop. It may only delay an idle stop.
+//! that is kept up, so it forgets no failure or hold. It may only delay an idle stop.
 
 use std::collections::BTreeMap;
 

@@ -8,7 +8,7 @@ use crate::application::{Component, NAMESPACE, TIMEOUT_ANNOTATION, namespace_key
 use crate::cluster::cron_jobs::STUCK_JOB;
 use crate::cluster::kubelet::is_terminating;
 use crate::invariants::restart::GroupShape;
-use crate::invariants::{Checked, busy, consent, violated};
+use crate::invariants::{Checked, busy, violated};
 use crate::situation::GroupSituation;
 use crate::timeline::Millis;
 use crate::world::{Disturbance, SleepWorld};
@@ -31,12 +31,10 @@ pub(super) async fn follow(world: &mut SleepWorld, situation: GroupSituation) ->
             use_once(world).await?;
             stop_after_an_hour(world).await
         }
-        GroupSituation::PossibleCluster => restart_asleep(world).await,
-        GroupSituation::Busy => restart_busy(world).await,
-        GroupSituation::UndoneStop => {
-            eventually(world, WAKE_TIMEOUT, check_undone_stop).await?;
-            restart_unchanged(world).await
+        GroupSituation::PossibleCluster | GroupSituation::ExclusiveClaim => {
+            restart_asleep(world).await
         }
+        GroupSituation::Busy => restart_busy(world).await,
         GroupSituation::Spinning => spin(world).await,
         GroupSituation::Held => restart_held(world).await,
         GroupSituation::RequestedSleep => restart_after_request(world).await,
@@ -149,11 +147,6 @@ async fn use_once(world: &mut SleepWorld) -> Checked {
     eventually(world, WAKE_TIMEOUT, check_wake).await?;
     world.callers.hang_up();
     Ok(())
-}
-
-fn check_undone_stop(world: &mut SleepWorld) -> Checked {
-    consent::check_stopped_once(&world.cluster, &world.oracle)?;
-    check_stops_ended(world)
 }
 
 /// Checks that the group sleeps, that its stopped pods are gone, and that a failed member runs.

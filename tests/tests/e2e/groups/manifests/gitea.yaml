@@ -22,7 +22,7 @@ spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
 ---
 apiVersion: apps/v1
 kind: Deployment
-metadata: {name: gitea}
+metadata: {name: gitea, annotations: {SlimFaas/SafeToStop: "true"}}
 spec:
   strategy: {type: Recreate}
   selector: {matchLabels: {app: gitea}}

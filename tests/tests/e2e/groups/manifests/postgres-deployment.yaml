@@ -13,7 +13,7 @@ spec:
 ---
 apiVersion: apps/v1
 kind: Deployment
-metadata: {name: postgres}
+metadata: {name: postgres, annotations: {SlimFaas/SafeToStop: "true"}}
 spec:
   selector: {matchLabels: {app: postgres}}
   template:

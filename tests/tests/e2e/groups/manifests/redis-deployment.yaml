@@ -13,7 +13,7 @@ spec:
 ---
 apiVersion: apps/v1
 kind: Deployment
-metadata: {name: redis}
+metadata: {name: redis, annotations: {SlimFaas/SafeToStop: "true"}}
 spec:
   strategy: {type: Recreate}
   selector: {matchLabels: {app: redis}}

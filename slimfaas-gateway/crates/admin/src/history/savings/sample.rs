@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use slimfaas_model::plan::{CLAIM_RISK_ADVICE, ClaimRisk, Conflict, PreventedStop};
+use slimfaas_model::plan::{Conflict, PreventedStop};
 use slimfaas_model::resources::Resources;
 use slimfaas_model::scaling::group::GroupPhase;
 use slimfaas_platform::clock::{self, Tick};
@@ -200,11 +200,6 @@ pub(super) fn warnings(members: &[Arc<Function>]) -> Vec<String> {
         {
             warnings.push(format!(
                 "{name}: SlimFaas/SafeToStop lets each stop reset its data: {loss}."
-            ));
-        }
-        if member.plan.sleep.claim_risk == ClaimRisk::Possible {
-            warnings.push(format!(
-                "{name}: a start during its stop can put two pods on its volume; {CLAIM_RISK_ADVICE}."
             ));
         }
     }

@@ -388,18 +388,22 @@ struct ContainerFiles<'a> {
     programs: Vec<(&'static str, ProgramStorage)>,
     mounts: Vec<(&'a VolumeMount, Durability)>,
     settings: Vec<ProgramSetting<'a>>,
+    has_database_server: bool,
 }
 
 impl<'a> ContainerFiles<'a> {
     fn new(pod: &PodSpec, container: &'a Container, line: &'a str) -> Self {
         let mounts = container.volume_mounts.iter().flatten();
+        let settings = ProgramSetting::all(container, line);
+        let has_database_server = settings.iter().any(ProgramSetting::names_database_server);
         Self {
             container,
-            programs: program::recognize(container, line),
+            programs: program::recognize(container, line, has_database_server),
             mounts: mounts
                 .map(|mount| (mount, Durability::of(pod, mount)))
                 .collect(),
-            settings: ProgramSetting::all(container, line),
+            settings,
+            has_database_server,
         }
     }
 
@@ -529,7 +533,7 @@ impl<'a> ContainerFiles<'a> {
                 program: name,
                 remedy,
             },
-            Embedded { .. } if self.has_database_server() => return None,
+            Embedded { .. } if self.has_database_server => return None,
 
             _ if !self.has_durable_mount() => DataLoss::NoVolume(name),
             // Kafka's data directory is named `logs`.
@@ -553,11 +557,6 @@ impl<'a> ContainerFiles<'a> {
     fn runs_dev_server(&self) -> bool {
         let line = program::command_line(self.container);
         line.is_empty() || program::arguments(&line).any(|word| word.starts_with("-dev"))
-    }
-
-    fn has_database_server(&self) -> bool {
-        let mut settings = self.settings.iter();
-        settings.any(ProgramSetting::names_database_server)
     }
 
     fn keeps_only_side_files(&self) -> bool {

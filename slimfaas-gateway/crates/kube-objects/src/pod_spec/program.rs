@@ -225,33 +225,48 @@ const fn volatile(
 }
 
 /// Returns the name and the storage of each program that a container with the command `line` may
-/// run.
-pub(super) fn recognize(container: &Container, line: &str) -> Vec<(&'static str, ProgramStorage)> {
+/// run. `has_database_server` says that a setting of the container locates one.
+pub(super) fn recognize(
+    container: &Container,
+    line: &str,
+    has_database_server: bool,
+) -> Vec<(&'static str, ProgramStorage)> {
     let image = image_name(container);
     let commands = commands(line);
+    let ports = container.ports.as_deref().unwrap_or_default();
 
     let mut found = Vec::new();
     for program in PROGRAMS {
-        let mut ports = container.ports.iter().flatten();
-        let has_port = ports.any(|port| Some(port.container_port) == program.port);
+        let has_port = ports
+            .iter()
+            .any(|port| Some(port.container_port) == program.port);
+        let serves_other_ports = program.port.is_some() && !ports.is_empty() && !has_port;
+        let is_client = has_database_server && serves_other_ports;
+
         let mut names = program.names.split(' ');
-        let name = names
-            .find(|name| has_port || commands.contains(name) || program.has_image(name, image));
+        let name = names.find(|name| {
+            has_port || commands.contains(name) || program.has_image(name, image, is_client)
+        });
         found.extend(name.map(|name| (program.usual_name(name), program.storage)));
     }
     found
 }
 
 impl KnownProgram {
-    fn has_image(&self, name: &str, image: &str) -> bool {
+    /// For a container that looks like a client, an image such as `postgres-meta` does not match:
+    /// its name has to end with the program's.
+    fn has_image(&self, name: &str, image: &str, is_client: bool) -> bool {
         // The parts of these programs, such as `jaeger-query`, keep no data.
         if matches!(self.storage, ProgramStorage::Volatile { .. }) || !image.contains(name) {
             return image == name;
         }
 
-        format!("-{}-", image.replace('_', "-"))
-            .rsplit_once(&format!("-{name}-"))
-            .is_some_and(|(_, rest)| !has_word(COMPANIONS, rest))
+        let padded = format!("-{}-", image.replace('_', "-"));
+        match padded.rsplit_once(&format!("-{name}-")) {
+            None => false,
+            Some((_, "")) => true,
+            Some((_, rest)) => !is_client && !has_word(COMPANIONS, rest),
+        }
     }
 
     /// Returns the first name of a row that lists the aliases of one program.

@@ -173,6 +173,23 @@ fn passes_scratch_space_clients_and_claims() {
 }
 
 #[test]
+fn a_client_is_not_the_database_that_its_image_is_named_after() {
+    for (description, is_database) in [
+        ("supabase/postgres-meta PG_META_DB_HOST=db 8080", false),
+        ("acme/mysql-reports DATABASE_URL=mysql://db/a 80", false),
+        ("acme/postgres-ha 5433", true),
+        ("acme/postgres-ha DB_HOST=db", true),
+        ("acme/postgres-ha DB_HOST=db 5432", true),
+        ("acme/postgres-ha DB_HOST=db 5433 $ postgres", true),
+        ("acme/orders-postgres DB_HOST=db 5433", true),
+        ("acme/wordpress-shop DB_HOST=db 8080", true),
+    ] {
+        let found = evidence(pod(description));
+        assert_eq!(found.is_some(), is_database, "{description}: {found:?}");
+    }
+}
+
+#[test]
 fn examines_sidecars_but_no_other_init_containers() {
     let mut pod = pod("shop claim:data:/data");
     pod["initContainers"] = json!([{"name": "queue", "image": "redis"}]);

@@ -27,6 +27,9 @@ use crate::pod_spec::{serving, traits};
 /// The annotation by which a ReplicaSet ranks its pods at a scale-down; the lowest cost goes first.
 pub const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 
+/// Precedes the former [`DELETION_COST`] in the name of the field manager that has lowered it.
+pub const FORMER_COST_MANAGER: &str = "slimfaas-former-cost=";
+
 /// One pod, reduced to what the gateway needs.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PodFacts {
@@ -42,6 +45,8 @@ pub struct PodFacts {
     pub controller_hash: u64,
     /// The value of the annotation [`DELETION_COST`].
     pub deletion_cost: i32,
+    /// The cost that a gateway has replaced, unless another client has set the annotation since.
+    pub former_cost: Option<i32>,
     /// The labels, by which NetworkPolicies select the pod.
     pub labels: CompactLabels,
     /// Trust level by the pod's own labels and annotations.
@@ -222,6 +227,7 @@ impl PodFacts {
             owner,
             controller_hash: controller_hash(object),
             deletion_cost: deletion_cost(object),
+            former_cost: former_cost(object),
             labels: CompactLabels::of(object.labels()),
             trust: pod_trust(object.labels(), object.annotations()),
             is_ingress: is_ingress(object.labels()),
@@ -355,6 +361,20 @@ fn controller_hash(pod: &PodObject) -> u64 {
 fn deletion_cost(pod: &PodObject) -> i32 {
     let cost = pod.annotations().get(DELETION_COST);
     cost.and_then(|cost| cost.parse().ok()).unwrap_or(0)
+}
+
+fn former_cost(pod: &PodObject) -> Option<i32> {
+    pod.managed_fields().iter().find_map(|entry| {
+        let cost = entry
+            .manager
+            .as_deref()?
+            .strip_prefix(FORMER_COST_MANAGER)?;
+
+        // A manager that has created the map of annotations stays listed for that map.
+        let fields = &entry.fields_v1.as_ref()?.0;
+        fields["f:metadata"]["f:annotations"].get(format!("f:{DELETION_COST}"))?;
+        cost.parse().ok()
+    })
 }
 
 /// Returns the kind and the name of the workload that has created a pod's ReplicaSet.
@@ -600,6 +620,24 @@ mod tests {
 
             let checks = PodFacts::of(&decoded(&object)).unwrap().serving.checks;
             assert_eq!(checks.is_some(), is_run_by_gateway, "{object}");
+        }
+    }
+
+    #[test]
+    fn a_former_deletion_cost_lasts_while_the_gateway_owns_the_annotation() {
+        let manager = format!("{FORMER_COST_MANAGER}-7");
+        let cost = format!("f:{DELETION_COST}");
+
+        for (manager, field, expected) in [
+            (manager.as_str(), cost.as_str(), Some(-7)),
+            (manager.as_str(), ".", None),
+            ("kubectl", cost.as_str(), None),
+        ] {
+            let fields = json!({"f:metadata": {"f:annotations": {field: {}}}});
+            let entry = json!({"manager": manager, "fieldsV1": fields});
+
+            let pod = facts(json!({"metadata": {"managedFields": [entry]}}));
+            assert_eq!(pod.former_cost, expected, "{entry}");
         }
     }
 

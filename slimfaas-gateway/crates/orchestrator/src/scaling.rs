@@ -105,7 +105,8 @@ pub trait Orchestrator: Send + Sync + 'static {
         None
     }
 
-    /// Prepares the next scale-down to remove `victims`. After a failure, any pod may go.
+    /// Prepares the next scale-down to remove `victims`, and undoes that for all other pods. After a
+    /// failure, any pod may go.
     fn mark_victims<'a>(
         &'a self,
         _function: &'a FunctionId,

@@ -110,6 +110,13 @@ impl ScaleDown {
         if result.is_err() {
             // The cordon of a peer that misses this expires.
             let _ = self.change_cordon(scaling, &CordonChange::Clear).await;
+
+            // A mark that remains is removed by the next scale-down.
+            let no_victims = BTreeSet::new();
+            let _ = self
+                .orchestrator
+                .mark_victims(&function.id, &no_victims)
+                .await;
         }
         result
     }

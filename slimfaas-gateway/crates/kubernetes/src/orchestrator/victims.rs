@@ -1,7 +1,8 @@
 //! Predicts which pods a controller removes at a scale-down, and steers a ReplicaSet's choice.
 //!
 //! A ReplicaSet removes pods that are not ready first, and then those with the lowest deletion cost
-//! (KEP-2255).
+//! (KEP-2255). The name of the field manager records the cost that the gateway replaces, so that
+//! any later leader can give it back to a pod that stays.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,7 +16,7 @@ use serde_json::json;
 use slimfaas_kube_objects::client;
 use slimfaas_kube_objects::client::NOT_FOUND;
 use slimfaas_kube_objects::collection::written;
-use slimfaas_kube_objects::pod::{DELETION_COST, PodFacts, Stage};
+use slimfaas_kube_objects::pod::{DELETION_COST, FORMER_COST_MANAGER, PodFacts, Stage};
 use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_orchestrator::{RemovalOrder, ScaleError, Scaling};
 use slimfaas_registry::view::Function;
@@ -26,6 +27,13 @@ use crate::state::KubeOrchestrator;
 
 /// Time for the ReplicaSet controller's cache to show a new deletion cost. Nothing reports that.
 const COST_PROPAGATION: Duration = Duration::from_secs(1);
+
+/// A write of one pod's deletion cost.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum CostChange {
+    Lower { to: i32, owners: i32 },
+    Restore(i32),
+}
 
 impl KubeOrchestrator {
     pub(crate) fn predict_removals(
@@ -53,7 +61,8 @@ impl KubeOrchestrator {
         Some(removal_order(function.kind, index.pods.owned_by(&owner)))
     }
 
-    /// Ensures that `victims` have a lower deletion cost than any other pod.
+    /// Ensures that `victims` have a lower deletion cost than any other pod, and that the others
+    /// have the costs of their owner.
     pub(crate) async fn lower_deletion_cost(
         &self,
         function: &FunctionId,
@@ -69,15 +78,17 @@ impl KubeOrchestrator {
                 return Ok(());
             }
             let owner = workload.as_owner();
-            cost_changes(&deletion_costs(index.pods.owned_by(&owner)), victims)
+            cost_changes(index.pods.owned_by(&owner), victims)
         };
 
         let requests = changes
             .iter()
-            .map(|(pod, cost)| self.set_deletion_cost(&function.namespace, pod, *cost));
+            .map(|(pod, change)| self.set_deletion_cost(&function.namespace, pod, *change));
         try_join_all(requests).await?;
 
-        tokio::time::sleep(COST_PROPAGATION).await;
+        if !victims.is_empty() {
+            tokio::time::sleep(COST_PROPAGATION).await;
+        }
         Ok(())
     }
 
@@ -85,11 +96,20 @@ impl KubeOrchestrator {
         &self,
         namespace: &str,
         pod: &str,
-        cost: i32,
+        change: CostChange,
     ) -> Result<(), ScaleError> {
         let api = Api::<Pod>::namespaced(self.clients.background.clone(), namespace);
-        let params = patch_params();
-        let annotations = json!({DELETION_COST: cost.to_string()});
+        let mut params = patch_params();
+        let cost = match change {
+            CostChange::Lower { to, owners } => {
+                params.field_manager = Some(format!("{FORMER_COST_MANAGER}{owners}"));
+                Some(to.to_string())
+            }
+            // That is the cost of a pod without the annotation.
+            CostChange::Restore(0) => None,
+            CostChange::Restore(cost) => Some(cost.to_string()),
+        };
+        let annotations = json!({DELETION_COST: cost});
         let patch = Patch::Merge(json!({"metadata": {"annotations": annotations}}));
 
         // The status subresource accepts annotations too, but it also sets the pod's address, on
@@ -107,28 +127,44 @@ fn is_active(pod: &PodFacts) -> bool {
     !matches!(pod.stage, Stage::Terminating | Stage::Ended)
 }
 
+fn owners_cost(pod: &PodFacts) -> i32 {
+    pod.former_cost.unwrap_or(pod.deletion_cost)
+}
+
 fn deletion_costs<'a>(pods: impl Iterator<Item = &'a PodFacts>) -> BTreeMap<Arc<str>, i32> {
-    pods.filter(|pod| is_active(pod))
-        .map(|pod| (Arc::clone(&pod.name), pod.deletion_cost))
+    pods.map(|pod| (Arc::clone(&pod.name), owners_cost(pod)))
         .collect()
 }
 
-/// Returns the new costs that put `victims` before all other pods. A cost that does so already is
-/// left alone, since it may be the owner's.
-fn cost_changes(
-    costs: &BTreeMap<Arc<str>, i32>,
+/// Returns the changes that put `victims` before all other pods, and undo earlier ones on those.
+/// A victim's cost that is low enough is left alone.
+fn cost_changes<'a>(
+    pods: impl Iterator<Item = &'a PodFacts>,
     victims: &BTreeSet<Arc<str>>,
-) -> Vec<(Arc<str>, i32)> {
-    let survivors = costs.iter().filter(|(pod, _)| !victims.contains(*pod));
-    let Some(lowest) = survivors.map(|(_, cost)| *cost).min() else {
+) -> Vec<(Arc<str>, CostChange)> {
+    let (leaving, staying): (Vec<&PodFacts>, Vec<&PodFacts>) = pods
+        .filter(|pod| is_active(pod))
+        .partition(|pod| victims.contains(&pod.name));
+    let Some(lowest) = staying.iter().copied().map(owners_cost).min() else {
         return Vec::new();
     };
 
-    costs
-        .iter()
-        .filter(|(pod, cost)| victims.contains(*pod) && **cost >= lowest)
-        .map(|(pod, _)| (Arc::clone(pod), lowest.saturating_sub(1)))
-        .collect()
+    let mut changes = Vec::new();
+    for pod in staying {
+        if let Some(cost) = pod.former_cost {
+            changes.push((Arc::clone(&pod.name), CostChange::Restore(cost)));
+        }
+    }
+    for pod in leaving {
+        if pod.deletion_cost >= lowest {
+            let change = CostChange::Lower {
+                to: lowest.saturating_sub(1),
+                owners: owners_cost(pod),
+            };
+            changes.push((Arc::clone(&pod.name), change));
+        }
+    }
+    changes
 }
 
 fn removal_order<'a>(kind: WorkloadKind, pods: impl Iterator<Item = &'a PodFacts>) -> RemovalOrder {
@@ -201,16 +237,47 @@ mod tests {
         );
     }
 
+    fn costing(name: &str, deletion_cost: i32, former_cost: Option<i32>) -> PodFacts {
+        PodFacts {
+            deletion_cost,
+            former_cost,
+            ..pod(name, "new", "True")
+        }
+    }
+
+    fn changes(pods: &[PodFacts], victims: &[&str]) -> Vec<(Arc<str>, CostChange)> {
+        let victims = victims.iter().map(|name| Arc::from(*name)).collect();
+        cost_changes(pods.iter(), &victims)
+    }
+
     #[test]
     fn overwrites_only_the_costs_that_would_spare_a_victim() {
-        let costs = BTreeMap::from([("a".into(), -5), ("b".into(), 7), ("c".into(), 7)]);
-        let changes = |victims: &[&str]| {
-            let victims = victims.iter().map(|name| Arc::from(*name)).collect();
-            cost_changes(&costs, &victims)
-        };
+        let pods = [
+            costing("a", -5, None),
+            costing("b", 7, None),
+            costing("c", 7, None),
+        ];
+        let lower = |to| CostChange::Lower { to, owners: 7 };
 
-        assert_eq!(changes(&["a"]), []);
-        assert_eq!(changes(&["a", "b"]), [("b".into(), 6)]);
-        assert_eq!(changes(&["c"]), [("c".into(), -6)]);
+        assert_eq!(changes(&pods, &["a"]), []);
+        assert_eq!(changes(&pods, &["a", "b"]), [("b".into(), lower(6))]);
+        assert_eq!(changes(&pods, &["c"]), [("c".into(), lower(-6))]);
+    }
+
+    #[test]
+    fn a_pod_that_stays_gets_the_cost_of_its_owner_back() {
+        let pods = [costing("a", 2, Some(100)), costing("b", 3, None)];
+
+        let restored = [("a".into(), CostChange::Restore(100))];
+        assert_eq!(changes(&pods, &[]), restored);
+        assert_eq!(changes(&pods, &["b"]), restored);
+        assert_eq!(changes(&pods, &["a"]), []);
+
+        let first = BTreeSet::new();
+        let costs = BTreeMap::from([("a".into(), 100), ("b".into(), 3)]);
+        assert_eq!(
+            removal_order(WorkloadKind::Deployment, pods.iter()),
+            RemovalOrder::Marked { first, costs }
+        );
     }
 }

@@ -20,6 +20,8 @@ struct TestCluster {
     follower: Arc<Registry>,
     order: RemovalOrder,
     may_mark: bool,
+    marks: Mutex<Vec<BTreeSet<Arc<str>>>>,
+    may_scale: bool,
     scale_takes: Duration,
     scaled: Mutex<Vec<String>>,
     /// The follower begins a call on this pod just before it gets the next cordon.
@@ -34,7 +36,11 @@ impl Orchestrator for TestCluster {
         self.scaled.lock().push(request);
         Box::pin(async {
             sleep(self.scale_takes).await;
-            Ok(())
+            if self.may_scale {
+                Ok(())
+            } else {
+                Err(ScaleError::ReplicasChanged)
+            }
         })
     }
 
@@ -45,8 +51,9 @@ impl Orchestrator for TestCluster {
     fn mark_victims<'a>(
         &'a self,
         _function: &'a FunctionId,
-        _victims: &'a BTreeSet<Arc<str>>,
+        victims: &'a BTreeSet<Arc<str>>,
     ) -> OrchestratorFuture<'a, Result<(), ScaleError>> {
+        self.marks.lock().push(victims.clone());
         let result = if self.may_mark {
             Ok(())
         } else {
@@ -107,6 +114,8 @@ impl TestCluster {
             follower: Registry::new("demo"),
             order,
             may_mark: true,
+            marks: Mutex::default(),
+            may_scale: true,
             scale_takes: Duration::ZERO,
             scaled: Mutex::default(),
             racing_pod: Mutex::default(),
@@ -214,6 +223,20 @@ async fn removes_the_pods_that_are_idle_on_all_gateways() {
 
     assert_eq!(cluster.scaled_after(MINUTE).await, ["1 [f-0, f-1]"]);
     assert_eq!(cluster.serving(), ["f-2"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failed_scale_down_unmarks_its_victims() {
+    let cluster = Arc::new(TestCluster {
+        may_scale: false,
+        ..TestCluster::new(marked())
+    });
+
+    let _running = cluster.scale_down(2);
+    sleep(MINUTE).await;
+
+    let expected = [BTreeSet::from([Arc::<str>::from("f-2")]), BTreeSet::new()];
+    assert_eq!(*cluster.marks.lock(), expected);
 }
 
 #[tokio::test(start_paused = true)]

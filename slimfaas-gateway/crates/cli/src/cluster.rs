@@ -322,6 +322,11 @@ impl RemoteCluster {
             let api = Api::all_with(self.client.clone(), &resource);
             found.add(&resource, list(api, labels).await?);
         }
+        if found.objects.iter().any(manifests::is_removable_node) {
+            let volumes = resource("", "v1", "PersistentVolume");
+            let api = Api::all_with(self.client.clone(), &volumes);
+            found.add(&volumes, list(api, "").await?);
+        }
         let options = manifests::option_references(&found.objects);
         self.add_referenced(options, &mut found).await?;
 

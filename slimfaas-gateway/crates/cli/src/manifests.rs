@@ -4,9 +4,10 @@
 //! gateway would. `placement` finds annotations that a gateway would not see, `installation`
 //! examines the gateways and agents, and `permissions` their RBAC. `groups` describes the effect of
 //! each group, and `relays` that of meshes and load balancers. `network_policies` prints the
-//! policies that a closed namespace needs. All read the objects from `inventory`, and those of
-//! a container's environment from `variables`. Before them, `stream` parses manifests, and `schema`
-//! finds the objects that they could not read.
+//! policies that a closed namespace needs, and `local_volumes` finds data that would be lost with
+//! a node. All read the objects from `inventory`, and those of a container's environment from
+//! `variables`. Before them, `stream` parses manifests, and `schema` finds the objects that they
+//! could not read.
 
 mod finding;
 mod functions;
@@ -15,6 +16,7 @@ mod gitops;
 mod groups;
 mod installation;
 mod inventory;
+mod local_volumes;
 mod manifest;
 mod network_policies;
 mod permissions;
@@ -36,6 +38,7 @@ pub(crate) use self::gateway::gateway_container;
 pub(crate) use self::groups::{CronJobFate, GroupPreview, SleepObstacle, SleepingMember};
 use self::inventory::Inventory;
 pub(crate) use self::inventory::{DataReference, NamespaceGroups, Origin};
+pub(crate) use self::local_volumes::is_removable_node;
 pub(crate) use self::manifest::only_namespace;
 pub(crate) use self::permissions::Permission;
 pub(crate) use self::stream::Manifests;
@@ -151,6 +154,7 @@ impl Examination {
             Vec::new()
         };
         gitops::examine(&functions, &mut findings);
+        local_volumes::examine(&inventory, &functions, &mut findings);
 
         findings.sort();
         findings.dedup();

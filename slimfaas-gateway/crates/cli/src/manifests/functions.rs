@@ -453,7 +453,7 @@ impl<'a> SimulatedGateway<'a> {
     }
 }
 
-/// Notes that a node autoscaler may evict a member that stays up for its data. Either annotation
+/// Warns that a node autoscaler may evict a member that stays up for its data. Either annotation
 /// is enough, since the objects do not show which autoscaler the cluster has.
 fn examine_eviction(object: &Value, function: &Function, findings: &mut Vec<Finding>) {
     let mut conflicts = function.plan.conflicts.iter();
@@ -475,7 +475,7 @@ fn examine_eviction(object: &Value, function: &Function, findings: &mut Vec<Find
         let message = "a node autoscaler may evict it from a node that sleep has emptied, which \
                        loses its data too; annotate its pods with karpenter.sh/do-not-disrupt: \
                        \"true\", or cluster-autoscaler.kubernetes.io/safe-to-evict: \"false\"";
-        findings.push(Finding::new(Severity::Note, object, message));
+        findings.push(Finding::warning(object, message));
     }
 }
 

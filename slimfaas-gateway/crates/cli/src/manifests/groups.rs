@@ -22,8 +22,8 @@ use slimfaas_scaler::preview::{
 use super::finding::{Finding, Severity};
 use super::inventory::Inventory;
 use super::manifest::{
-    is_scalable, items, kind, name, namespace, pod_labels, pod_template, slimfaas_annotations,
-    template, text, title, typed,
+    is_scalable, is_workload_of, items, kind, name, namespace, pod_labels, pod_template,
+    slimfaas_annotations, template, text, title, typed,
 };
 use super::permissions::binds;
 
@@ -280,10 +280,7 @@ fn kept_claims(object: &Value) -> Option<Vec<String>> {
 }
 
 fn is_member(function: &Function, object: &Value) -> bool {
-    function.spec.group.is_some()
-        && function.kind.as_str() == kind(object)
-        && *function.id.namespace == *namespace(object)
-        && *function.id.name == *name(object)
+    function.spec.group.is_some() && is_workload_of(object, function)
 }
 
 fn describe_obstacle(member: &Function, reason: &Reason) -> String {

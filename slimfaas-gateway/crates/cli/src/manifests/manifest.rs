@@ -8,6 +8,7 @@ use slimfaas_config::annotations;
 use slimfaas_kube_objects::decode::Decode;
 use slimfaas_kube_objects::kinds;
 use slimfaas_kube_objects::kinds::KindInfo;
+use slimfaas_registry::view::Function;
 
 /// Returns the namespace that the objects name, if they name exactly one. `helm template` leaves it
 /// out of some objects of a release.
@@ -134,6 +135,12 @@ pub(super) fn typed<T: Decode>(object: &Value) -> Option<T> {
 /// Returns whether the object is of a kind that can be a function.
 pub(super) fn is_scalable(object: &Value) -> bool {
     KindInfo::named(kind(object)).is_some() || kinds::custom_kind_of(object).is_some()
+}
+
+pub(super) fn is_workload_of(object: &Value, function: &Function) -> bool {
+    function.kind.as_str() == kind(object)
+        && *function.id.namespace == *namespace(object)
+        && *function.id.name == *name(object)
 }
 
 /// Returns whether the object keeps pods running.

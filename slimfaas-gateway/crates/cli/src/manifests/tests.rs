@@ -508,7 +508,7 @@ fn a_loss_of_data_names_the_other_risks_that_its_consent_accepts() {
 }
 
 #[test]
-fn notes_that_a_node_autoscaler_may_evict_a_member_that_stays_up_for_its_data() {
+fn warns_that_a_node_autoscaler_may_evict_a_member_that_stays_up_for_its_data() {
     let postgres = |key: &str, value: &str| {
         let mut member = deployment("db", "postgres");
         member["spec"]["template"]["metadata"]["annotations"] = json!({key: value});
@@ -516,11 +516,11 @@ fn notes_that_a_node_autoscaler_may_evict_a_member_that_stays_up_for_its_data() 
     };
     let karpenter = "karpenter.sh/do-not-disrupt";
     let cluster_autoscaler = "cluster-autoscaler.kubernetes.io/safe-to-evict";
-    let note = Some(Severity::Note);
+    let warning = Some(Severity::Warning);
 
     for (member, expected) in [
-        (deployment("db", "postgres"), note),
-        (postgres(cluster_autoscaler, "true"), note),
+        (deployment("db", "postgres"), warning),
+        (postgres(cluster_autoscaler, "true"), warning),
         (postgres(cluster_autoscaler, "false"), None),
         (postgres(karpenter, "true"), None),
         (postgres("SlimFaas/SafeToStop", "true"), None),
@@ -531,6 +531,38 @@ fn notes_that_a_node_autoscaler_may_evict_a_member_that_stays_up_for_its_data() 
         let mut findings = report.findings.iter();
         let found = findings.find(|finding| finding.message.contains("may evict it"));
         assert_eq!(found.map(|finding| finding.severity), expected, "{member}");
+    }
+}
+
+#[test]
+fn warns_of_a_local_volume_on_a_node_that_karpenter_may_remove() {
+    let pooled = json!({"labels": {"karpenter.sh/nodepool": "default"}});
+    let pinned = json!({"annotations": {"karpenter.sh/do-not-disrupt": "true"}});
+    let fixed = object("v1", "Node", "a", json!({}));
+    let removable = with_metadata(fixed.clone(), pooled);
+    let protected = with_metadata(removable.clone(), pinned);
+
+    for (member, node, claim, place, expected) in [
+        (database("Retain"), &removable, "data-db-0", "a", true),
+        (database("Retain"), &removable, "data-db-0", "zone-1", false),
+        (database("Retain"), &removable, "data-db-old-0", "a", false),
+        (database("Retain"), &fixed, "data-db-0", "a", false),
+        (database("Retain"), &protected, "data-db-0", "a", false),
+        (quorum(), &removable, "data-db-0", "a", false),
+    ] {
+        let requirement = json!({"key": "example.com/place", "operator": "In", "values": [place]});
+        let terms = json!([{"matchExpressions": [requirement]}]);
+        let spec = json!({
+            "claimRef": {"namespace": "shop", "name": claim},
+            "nodeAffinity": {"required": {"nodeSelectorTerms": terms}},
+        });
+        let volume = object("v1", "PersistentVolume", "disk", spec);
+
+        let report = as_group(vec![member, service("db", "tcp"), node.clone(), volume]);
+
+        let mut findings = report.findings.iter();
+        let warns = findings.any(|finding| finding.message.contains("the local volume disk"));
+        assert_eq!(warns, expected, "{node} {claim} {place}");
     }
 }
 

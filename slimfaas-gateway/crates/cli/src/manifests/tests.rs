@@ -1585,6 +1585,30 @@ fn a_deployment_with_a_claim_for_one_pod_stays_up_until_its_owner_consents() {
     }
 }
 
+/// Returns a function at zero replicas, whose claim is not among the objects.
+fn stopped_function_with_claim() -> Value {
+    let mut function = patched(function("web"), json!({"spec": {"replicas": 0}}));
+    let pod = &mut function["spec"]["template"]["spec"];
+    pod["volumes"] = json!([{"name": "files", "persistentVolumeClaim": {"claimName": "a"}}]);
+    pod["containers"][0]["volumeMounts"] = json!([{"name": "files", "mountPath": "/files"}]);
+    function
+}
+
+#[test]
+fn an_unknown_claim_ends_no_sleep() {
+    let sleep = json!({"from": 1, "to": 0, "since": 0});
+    let record = json!({"gateway": "slimfaas", "uid": "web", "sleep": sleep});
+    let records = json!({
+        "apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "slimfaas-sleep"},
+        "data": {"deployment.web": record.to_string()},
+    });
+    let asleep = stopped_function_with_claim();
+    let woken = patched(asleep.clone(), json!({"spec": {"replicas": 1}}));
+
+    check(&[&asleep, &records], None);
+    check(&[&woken, &records], Some("two pods on its volume"));
+}
+
 #[test]
 fn keda_keeps_its_target_up_whether_its_resource_or_its_autoscaler_is_read() {
     let spec = json!({"scaleTargetRef": {"name": "worker"}, "minReplicaCount": 1});

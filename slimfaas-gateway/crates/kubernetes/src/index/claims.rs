@@ -9,6 +9,8 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::plan::ClaimRisk;
 use slimfaas_model::spec::FunctionSpec;
 
+use crate::record_rules;
+
 /// The claims that have a [`ClaimAccess`]. Any other one counts as `ReadWriteOnce`.
 #[derive(Default)]
 pub(crate) struct ClaimIndex(BTreeMap<FunctionId, ClaimFacts>);
@@ -34,6 +36,12 @@ impl ClaimIndex {
 
     /// Returns the risk for a workload that runs `pods` while it is awake and without load.
     pub(super) fn risk(&self, workload: &Workload, spec: &FunctionSpec, pods: u32) -> ClaimRisk {
+        // A risk would start a sleeping member, although its claim may merely be unlisted.
+        if workload.replicas_requested == 0 && record_rules::current_sleep(workload, spec).is_some()
+        {
+            return ClaimRisk::None;
+        }
+
         let modes: Vec<_> = self.access_modes(workload).collect();
         let has_read_write_once = modes.contains(&None);
         let is_prevented = workload.lifecycle.has_stable_pods

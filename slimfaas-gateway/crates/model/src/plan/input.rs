@@ -90,7 +90,7 @@ pub struct WorkloadTraits<'a> {
 /// The risk that another client starts a pod while a stopped one still writes to the same claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClaimRisk {
-    /// No claim is for one pod only, or Kubernetes prevents a second pod.
+    /// No claim is for one pod only, Kubernetes prevents a second pod, or the workload sleeps already.
     None,
     /// The gateway could only race the kubelet to take that start back.
     Possible,

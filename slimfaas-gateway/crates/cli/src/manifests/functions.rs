@@ -285,6 +285,7 @@ impl<'a> SimulatedGateway<'a> {
                 | Conflict::CalledByApiServer(_)
                 | Conflict::OversizedObject(_)
                 | Conflict::MayBeCluster
+                | Conflict::ExclusiveClaim
                 | Conflict::ProbeCallsPod(_)
                 | Conflict::NoPort { .. }
                 | Conflict::DrainWouldOverlap(_) => Finding::warning(object, conflict.to_problem()),

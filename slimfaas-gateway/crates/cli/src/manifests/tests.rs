@@ -1595,6 +1595,24 @@ fn stopped_function_with_claim() -> Value {
 }
 
 #[test]
+fn a_function_that_stays_up_for_its_claim_is_no_error() {
+    let objects = vec![stopped_function_with_claim()];
+    let report = Examination::new(
+        objects,
+        Origin::Manifests,
+        "shop",
+        NamespaceGroups::Declared,
+    )
+    .finish(&[]);
+
+    let [finding] = &report.findings[..] else {
+        panic!("{:?}", report.findings);
+    };
+    assert_eq!(finding.severity, Severity::Warning);
+    assert!(finding.message.contains("two pods"), "{finding:?}");
+}
+
+#[test]
 fn an_unknown_claim_ends_no_sleep() {
     let sleep = json!({"from": 1, "to": 0, "since": 0});
     let record = json!({"gateway": "slimfaas", "uid": "web", "sleep": sleep});

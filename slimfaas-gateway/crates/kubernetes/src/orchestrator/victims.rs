@@ -137,7 +137,7 @@ fn deletion_costs<'a>(pods: impl Iterator<Item = &'a PodFacts>) -> BTreeMap<Arc<
 }
 
 /// Returns the changes that put `victims` before all other pods, and undo earlier ones on those.
-/// A victim's cost that is low enough is left alone.
+/// An owner's cost that is low enough is left alone.
 fn cost_changes<'a>(
     pods: impl Iterator<Item = &'a PodFacts>,
     victims: &BTreeSet<Arc<str>>,
@@ -156,7 +156,8 @@ fn cost_changes<'a>(
         }
     }
     for pod in leaving {
-        if pod.deletion_cost >= lowest {
+        // The watch may not show yet that an earlier change was undone.
+        if pod.deletion_cost >= lowest || pod.former_cost.is_some() {
             let change = CostChange::Lower {
                 to: lowest.saturating_sub(1),
                 owners: owners_cost(pod),
@@ -265,13 +266,20 @@ mod tests {
     }
 
     #[test]
+    fn a_victim_is_marked_again_since_its_cost_may_have_been_restored() {
+        let pods = [costing("a", -1, Some(0)), costing("b", 0, None)];
+
+        let lower = CostChange::Lower { to: -1, owners: 0 };
+        assert_eq!(changes(&pods, &["a"]), [("a".into(), lower)]);
+    }
+
+    #[test]
     fn a_pod_that_stays_gets_the_cost_of_its_owner_back() {
         let pods = [costing("a", 2, Some(100)), costing("b", 3, None)];
 
         let restored = [("a".into(), CostChange::Restore(100))];
         assert_eq!(changes(&pods, &[]), restored);
         assert_eq!(changes(&pods, &["b"]), restored);
-        assert_eq!(changes(&pods, &["a"]), []);
 
         let first = BTreeSet::new();
         let costs = BTreeMap::from([("a".into(), 100), ("b".into(), 3)]);

@@ -52,7 +52,7 @@ pub(crate) struct PendingNodes {
     pub(crate) exempt: BTreeSet<String>,
 }
 
-/// What an uninstall needs to know of a Node.
+/// The creation time of a Node, and whether it is being removed.
 struct NodeLifetime {
     created_at: Option<Time>,
     is_being_removed: bool,

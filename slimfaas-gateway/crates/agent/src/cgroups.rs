@@ -19,6 +19,10 @@ const PARENT_LEVELS: u32 = 5;
 const POD_LEVELS: u32 = 3;
 /// The depth of processes below a pod: one level for the container, two with some runtimes.
 const CONTAINER_LEVELS: u32 = 2;
+/// The file with the IDs of a cgroup's processes.
+const PROCESSES: &str = "cgroup.procs";
+/// The file with the IDs of a cgroup's threads.
+const THREADS: &str = "cgroup.threads";
 /// The cgroups to which init moves itself, with systemd and with Talos.
 const INIT_CGROUPS: [&str; 2] = ["init.scope", "init"];
 
@@ -63,8 +67,9 @@ pub(crate) fn first_process(pod: &Path) -> Option<u32> {
 
     let mut ids = Vec::new();
     for container in containers(pod) {
-        list_threads(
+        list_ids(
             &container.path,
+            THREADS,
             CONTAINER_LEVELS - 1,
             EXAMINED_MAX,
             &mut ids,
@@ -88,7 +93,7 @@ pub(crate) fn read_cpu(cgroup: &Path, procfs: &Path, threads_max: usize) -> Opti
     let micros = lines.find_map(|line| line.strip_prefix("usage_usec "))?;
 
     let mut ids = Vec::new();
-    list_threads(cgroup, CONTAINER_LEVELS, threads_max, &mut ids);
+    list_ids(cgroup, THREADS, CONTAINER_LEVELS, threads_max, &mut ids);
     let threads = ids
         .into_iter()
         .filter_map(|id| Some((id, read_thread_times(procfs, id)?)));
@@ -108,7 +113,12 @@ pub(crate) fn exclude_probes(
     procfs: &Path,
     probe_timeout: Duration,
 ) {
-    let containers = read_containers(reading, pod, procfs);
+    if containers(pod).any(|container| has_own_cgroups(&container.path)) {
+        return;
+    }
+
+    // Processes may have been forked since the threads were listed.
+    let containers = list_processes(pod, procfs, 2 * reading.threads.len());
     let (Some(containers), Some(uptime)) = (containers, read_uptime(procfs)) else {
         return;
     };
@@ -134,23 +144,45 @@ pub(crate) fn has_command(
     procfs: &Path,
     probe_timeout: Duration,
 ) -> bool {
-    let containers = read_containers(reading, pod, procfs);
+    let containers = list_processes(pod, procfs, 2 * reading.threads.len());
     let (Some(containers), Some(uptime)) = (containers, read_uptime(procfs)) else {
         return false;
     };
     probes::has_command(&containers, probe_timeout, uptime)
 }
 
-fn read_containers(
-    reading: &CpuReading,
+/// Reads the processes of each container of a pod. Returns `None` if the pod has more than
+/// `count_max`.
+pub(crate) fn list_processes(
     pod: &Path,
     procfs: &Path,
+    count_max: usize,
 ) -> Option<Vec<Vec<ProcessStat>>> {
-    // Processes may have been forked since the threads were listed.
-    let count_max = 2 * reading.threads.len();
-    containers(pod)
-        .map(|container| read_processes(&container.path, procfs, count_max))
-        .collect()
+    let mut room = count_max;
+    let mut listed = Vec::new();
+    for container in containers(pod) {
+        // Docker in Docker moves its own processes down by one more level.
+        let mut ids = Vec::new();
+        list_ids(
+            &container.path,
+            PROCESSES,
+            CONTAINER_LEVELS,
+            room + 1,
+            &mut ids,
+        );
+        room = room.checked_sub(ids.len())?;
+
+        let processes = ids.into_iter().filter_map(|id| read_process(procfs, id));
+        listed.push(processes.collect());
+    }
+    Some(listed)
+}
+
+/// Returns `None` if the process has ended, or is in another PID namespace.
+fn read_process(procfs: &Path, id: u32) -> Option<ProcessStat> {
+    // The name of a process need not be UTF-8.
+    let stat = fs::read(procfs.join(format!("{id}/stat"))).ok()?;
+    ProcessStat::parse(&String::from_utf8_lossy(&stat))
 }
 
 fn read_uptime(procfs: &Path) -> Option<Duration> {
@@ -159,36 +191,18 @@ fn read_uptime(procfs: &Path) -> Option<Duration> {
     seconds.parse().ok().map(Duration::from_secs)
 }
 
-/// Reads the processes of a container. Returns `None` if it has more than `count_max`, or cgroups
-/// of its own, as with Docker in Docker.
-fn read_processes(container: &Path, procfs: &Path, count_max: usize) -> Option<Vec<ProcessStat>> {
+/// Returns whether a container has created cgroups, as with Docker in Docker.
+fn has_own_cgroups(container: &Path) -> bool {
     // crun adds this level.
     let inner = container.join("container");
     let cgroup = if inner.is_dir() { &inner } else { container };
-    if subdirectories(cgroup).next().is_some() {
-        return None;
-    }
-
-    let file = fs::File::open(cgroup.join("cgroup.procs")).ok()?;
-    let mut processes = Vec::new();
-    for (count, id) in io::BufReader::new(file).lines().enumerate() {
-        // A process of another PID namespace is listed as 0.
-        let id = id.ok()?;
-        if id == "0" || count >= count_max {
-            return None;
-        }
-
-        // The process may have ended meanwhile. Its name need not be UTF-8.
-        if let Ok(stat) = fs::read(procfs.join(id).join("stat")) {
-            processes.push(ProcessStat::parse(&String::from_utf8_lossy(&stat))?);
-        }
-    }
-    Some(processes)
+    subdirectories(cgroup).next().is_some()
 }
 
-/// Adds the threads of a cgroup and of some levels below it, until there are `count_max`.
-fn list_threads(cgroup: &Path, levels: u32, count_max: usize, ids: &mut Vec<u32>) {
-    if let Ok(file) = fs::File::open(cgroup.join("cgroup.threads")) {
+/// Adds the IDs in the file `name` of a cgroup and of some levels below it, until there are
+/// `count_max`.
+fn list_ids(cgroup: &Path, name: &str, levels: u32, count_max: usize, ids: &mut Vec<u32>) {
+    if let Ok(file) = fs::File::open(cgroup.join(name)) {
         let lines = io::BufReader::new(file).lines().map_while(Result::ok);
         let listed = lines.take(count_max - ids.len());
         ids.extend(listed.filter_map(|line| line.parse::<u32>().ok()));
@@ -196,7 +210,7 @@ fn list_threads(cgroup: &Path, levels: u32, count_max: usize, ids: &mut Vec<u32>
 
     if levels > 0 {
         for child in subdirectories(cgroup) {
-            list_threads(&child.path, levels - 1, count_max, ids);
+            list_ids(&child.path, name, levels - 1, count_max, ids);
         }
     }
 }
@@ -236,7 +250,7 @@ fn has_user_processes(root: &Path, children: &[Subdirectory]) -> io::Result<bool
     // Only the root of the whole hierarchy lacks this file.
     if root.join("cgroup.events").try_exists()? {
         // Processes of other PID namespaces are listed too, as 0.
-        return Ok(!fs::read(root.join("cgroup.procs"))?.is_empty());
+        return Ok(!fs::read(root.join(PROCESSES))?.is_empty());
     }
 
     // That root also lists the kernel's threads, which look like any process from a pod. But all

@@ -1,4 +1,5 @@
-//! Leaves exec probes out of the CPU time of a pod. Pure.
+//! Finds the commands among the processes of a pod, and leaves exec probes out of its CPU time.
+//! Pure.
 //!
 //! `celery inspect ping` starts an interpreter every ten seconds, which takes more CPU time than a
 //! busy pod needs. The cgroup cannot tell that time from the program's. But the container runtime
@@ -18,7 +19,7 @@ const SIGCHLD_MASK: u64 = 1 << 16;
 /// The fields of `/proc/PID/stat` that tell a program from a probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ProcessStat {
-    id: u32,
+    pub(crate) id: u32,
     parent: u32,
     /// The CPU time of the process, and of the children that it has waited for.
     used: Duration,
@@ -71,21 +72,15 @@ impl PodProcesses {
         uptime: Duration,
     ) -> Option<Self> {
         let processes = || containers.iter().flatten();
-        let ids: BTreeSet<u32> = processes().map(|process| process.id).collect();
-        if ids.is_empty() || processes().any(|process| process.ignores_children) {
+        if processes().next().is_none() || processes().any(|process| process.ignores_children) {
             return None;
         }
 
-        let mut pending = Vec::new();
-        for container in containers {
-            let main = container.iter().min_by_key(|process| process.started_at);
-            for process in container {
-                let is_command = Some(process) != main && !ids.contains(&process.parent);
-                if is_command && may_be_probe(process.started_at, probe_timeout, uptime) {
-                    pending.push(process.id);
-                }
-            }
-        }
+        let mut pending: Vec<u32> = commands(containers)
+            .iter()
+            .filter(|command| may_be_probe(command.started_at, probe_timeout, uptime))
+            .map(|probe| probe.id)
+            .collect();
 
         let mut children = BTreeMap::<u32, Vec<u32>>::new();
         for process in processes() {
@@ -105,23 +100,31 @@ impl PodProcesses {
     }
 }
 
-/// Returns whether the runtime runs a command in one of a pod's `containers` that is too old for a
-/// probe. Only the main process of a container, and commands, have a parent outside of the pod.
+/// Returns the processes that the runtime has added to a pod's `containers`: `kubectl exec`, probes
+/// and hooks. Only those, and the main process of a container, have a parent outside of the pod.
+pub(crate) fn commands(containers: &[Vec<ProcessStat>]) -> Vec<ProcessStat> {
+    let processes = containers.iter().flatten();
+    let ids: BTreeSet<u32> = processes.map(|process| process.id).collect();
+
+    let mut commands = Vec::new();
+    for container in containers {
+        let mut started_by_runtime = container.clone();
+        started_by_runtime.retain(|process| !ids.contains(&process.parent));
+        started_by_runtime.sort_by_key(|process| process.started_at);
+        commands.extend(started_by_runtime.into_iter().skip(1));
+    }
+    commands
+}
+
+/// Returns whether one of the [`commands`] is too old for a probe.
 pub(crate) fn has_command(
     containers: &[Vec<ProcessStat>],
     probe_timeout: Duration,
     uptime: Duration,
 ) -> bool {
-    let processes = containers.iter().flatten();
-    let ids: BTreeSet<u32> = processes.map(|process| process.id).collect();
-
-    containers.iter().any(|container| {
-        let started_by_runtime = container
-            .iter()
-            .filter(|process| !ids.contains(&process.parent))
-            .filter(|process| !may_be_probe(process.started_at, probe_timeout, uptime));
-        started_by_runtime.count() > 1
-    })
+    commands(containers)
+        .iter()
+        .any(|command| !may_be_probe(command.started_at, probe_timeout, uptime))
 }
 
 #[cfg(test)]

@@ -3,7 +3,6 @@
 //! Each container's own cgroup is frozen, and not the pod's: a container that is restarted has a
 //! new cgroup, and runs.
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -147,28 +146,15 @@ impl Containers {
             .any(|stat| stat.starts_with(['R', 'D']))
     }
 
-    /// Returns whether the runtime has started more of these processes than the containers' own
-    /// first ones: `kubectl exec`, a probe or a hook. The parent of such a process is not in the
-    /// pod.
-    pub(super) fn has_exec_command(&self, procfs: &Path, processes: &[u32]) -> bool {
-        // Orphans are adopted by the sandbox if the containers share its PID namespace.
-        let mut in_pod: BTreeSet<u32> = processes.iter().copied().collect();
-        for sandbox in entries(&self.pod).filter(|path| self.is_sandbox(path)) {
-            in_pod.extend(processes_below(&sandbox));
-        }
+    /// Returns whether the runtime runs a command in one of the containers, or `None` if the pod
+    /// has more than `count_max` processes.
+    pub(super) fn has_exec_command(&self, procfs: &Path, count_max: usize) -> Option<bool> {
+        let listed = crate::cgroups::list_processes(&self.pod, procfs, count_max)?;
 
-        let started_outside = processes
-            .iter()
-            .filter_map(|pid| parent(procfs, *pid))
-            .filter(|parent| !in_pod.contains(parent))
-            .count();
-        started_outside > self.cgroups.len()
-    }
-
-    fn is_sandbox(&self, path: &PathBuf) -> bool {
-        // CRI-O's monitors are parents like a runtime outside the pod.
-        let is_monitor = crate::cgroups::is_runtime_monitor(&path.to_string_lossy());
-        path.is_dir() && !self.cgroups.contains(path) && !is_monitor
+        // Native sidecars and debug containers are not frozen, so their commands do not hang.
+        let own = self.processes();
+        let commands = crate::probes::commands(&listed);
+        Some(commands.iter().any(|command| own.contains(&command.id)))
     }
 
     /// Pages out the memory of the frozen containers until `end` is set. Returns whether all
@@ -291,11 +277,6 @@ fn stat_after_name(procfs: &Path, tid: u32) -> Option<String> {
     let text = String::from_utf8_lossy(&bytes);
     let (_, after_name) = text.rsplit_once(") ")?;
     Some(after_name.to_owned())
-}
-
-fn parent(procfs: &Path, pid: u32) -> Option<u32> {
-    let stat = stat_after_name(procfs, pid)?;
-    stat.split_whitespace().nth(1)?.parse().ok()
 }
 
 /// Returns whether a process has a pending stop signal, which it can handle only after a thaw.
@@ -429,22 +410,25 @@ mod tests {
         write(&pod, "sandbox/cgroup.procs", "10\n");
         write(&pod, "main/cgroup.procs", "20\n21\n22\n");
         write(&pod, "side/cgroup.procs", "30\n");
-        // 21 is a child, and 22 an orphan.
-        for (pid, parent) in [(10, 5), (20, 5), (21, 20), (22, 10), (30, 5)] {
-            let stat = format!("{pid} (a ) b) S {parent} 1 1");
-            write(&procfs, &format!("{pid}/task/{pid}/stat"), &stat);
+        // 21 is a child, and 22 an orphan. 23 is in no cgroup yet.
+        for (pid, parent) in [(10, 5), (20, 5), (21, 20), (22, 10), (23, 6), (30, 5)] {
+            let stat = format!("{pid} (a ) b) S {parent}{}", " 0".repeat(29));
+            write(&procfs, &format!("{pid}/stat"), &stat);
         }
 
         let containers = Containers::find(&pod, &["main".into(), "side".into()]).expect("found");
-        assert!(!containers.has_exec_command(&procfs, &containers.processes()));
+        assert_eq!(containers.has_exec_command(&procfs, 5), Some(false));
+        assert_eq!(containers.has_exec_command(&procfs, 4), None);
 
         write(&pod, "main/cgroup.procs", "20\n21\n22\n23\n");
-        write(&procfs, "23/task/23/stat", "23 (runc:[2:INIT]) S 6 1 1");
-        assert!(containers.has_exec_command(&procfs, &containers.processes()));
+        assert_eq!(containers.has_exec_command(&procfs, 9), Some(true));
 
         // CRI-O's monitors may be in the pod.
         write(&pod, "crio-conmon-main.scope/cgroup.procs", "5\n6\n");
-        assert!(containers.has_exec_command(&procfs, &containers.processes()));
+        assert_eq!(containers.has_exec_command(&procfs, 9), Some(true));
+
+        let others = Containers::find(&pod, &["side".into()]).expect("found");
+        assert_eq!(others.has_exec_command(&procfs, 9), Some(false));
     }
 
     #[test]

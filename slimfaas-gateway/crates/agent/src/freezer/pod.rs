@@ -393,17 +393,15 @@ impl ManagedPod {
 
     /// Returns whether an exec command runs in the pod.
     fn detect_exec_command(&mut self, containers: &Containers) -> Result<bool, FreezeError> {
-        let processes = containers.processes();
-        if processes.len() > PROCESSES_MAX {
-            return Err(FreezeError::TooManyProcesses);
-        }
-
         // The search reads a file per process, so its last negative result is cached.
+        let processes = containers.processes();
         if processes == self.regular_processes {
             return Ok(false);
         }
 
-        let has_exec_command = containers.has_exec_command(procfs(), &processes);
+        let has_exec_command = containers
+            .has_exec_command(procfs(), PROCESSES_MAX)
+            .ok_or(FreezeError::TooManyProcesses)?;
         if !has_exec_command {
             self.regular_processes = processes;
         }

@@ -1,6 +1,6 @@
 //! The agent reports the commands that people run in pods.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
 use anyhow::{Result, ensure};
@@ -24,6 +24,17 @@ fn make_ready(pod: &mut Value) {
 fn container_status(name: &str, state: &Value) -> Value {
     json!({
         "name": name, "ready": true, "restartCount": 0, "image": "", "imageID": "", "state": state,
+    })
+}
+
+/// Adds or replaces the function's pod, whose container has a `postStart` command.
+fn put_hooked_pod(node: &CountingNode, started_at: &str) -> Result<PathBuf> {
+    node.put_pod("shop/orders", |pod| {
+        make_ready(pod);
+        pod["spec"]["containers"][0]["lifecycle"] =
+            json!({"postStart": {"exec": {"command": ["daemon"]}}});
+        let state = json!({"running": {"startedAt": started_at}});
+        pod["status"]["containerStatuses"] = json!([container_status("c", &state)]);
     })
 }
 
@@ -85,16 +96,7 @@ fn a_process_that_is_left_behind_is_work_unless_it_began_with_a_start_hook() {
         }
 
         let node = CountingNode::new(fixture)?;
-        let put_pod = |started_at: &str| {
-            node.put_pod("shop/orders", |pod| {
-                make_ready(pod);
-                pod["spec"]["containers"][0]["lifecycle"] =
-                    json!({"postStart": {"exec": {"command": ["daemon"]}}});
-                let state = json!({"running": {"startedAt": started_at}});
-                pod["status"]["containerStatuses"] = json!([container_status("c", &state)]);
-            })
-        };
-        let cgroup = put_pod("2020-01-01T00:00:00Z")?;
+        let cgroup = put_hooked_pod(&node, "2020-01-01T00:00:00Z")?;
         let container = Container::start(&cgroup)?;
         let _agent = node.setup.start_agent_with(&[])?;
 
@@ -102,8 +104,29 @@ fn a_process_that_is_left_behind_is_work_unless_it_began_with_a_start_hook() {
         container.exec("sleep 600 &")?;
         wait_work(&node, "the process is work", HAS_PROCESS)?;
 
-        put_pod(&executed_at)?;
+        put_hooked_pod(&node, &executed_at)?;
         wait_work(&node, "the process is the hook's", PodWork::Idle)
+    });
+}
+
+#[test]
+fn a_pod_is_busy_once_a_hook_has_left_more_processes_than_the_kernel_records() {
+    with_fixture("too_many_descendants", |fixture| {
+        if !Path::new("/sys/kernel/btf/vmlinux").try_exists()? {
+            report::line(format_args!("not tried, since this kernel has no BTF"));
+            return Ok(());
+        }
+
+        let node = CountingNode::new(fixture)?;
+        let cgroup = node.put_pod("shop/orders", make_ready)?;
+        let container = Container::start(&cgroup)?;
+        let _agent = node.setup.start_agent_with(&[])?;
+
+        put_hooked_pod(&node, &clock::utc().to_rfc3339())?;
+        container.exec("for number in $(seq 40); do sleep 600 & done")?;
+
+        let unobserved = PodWork::Busy(WorkKind::Unobserved);
+        wait_work(&node, "further processes may be work", unobserved)
     });
 }
 
@@ -125,6 +148,23 @@ fn a_debug_container_is_work_while_it_runs() {
 
         debug(json!({"terminated": {"exitCode": 0}}))?;
         wait_work(&node, "the container has ended", PodWork::Idle)
+    });
+}
+
+#[test]
+fn a_command_is_use_in_a_pod_that_has_never_been_ready() {
+    with_fixture("a_command_before_readiness", |fixture| {
+        let node = CountingNode::new(fixture)?;
+        let cgroup = node.put_pod("shop/orders", |pod| {
+            pod["spec"]["shareProcessNamespace"] = true.into();
+        })?;
+        let _main = Actor::start(&node.network.name, &cgroup)?;
+        let _command = Actor::start(&node.network.name, &cgroup)?;
+        let _agent = node.setup.start_agent_with(&[])?;
+
+        node.wait_report("the command is use", |report| {
+            report.open == 1 && report.callers == ["kubectl exec"]
+        })
     });
 }
 

@@ -10,7 +10,7 @@ use std::{fs, io};
 
 use super::cpu::{CpuReading, ThreadTimes};
 use super::observed::{CgroupId, FoundCgroups, PodCgroup};
-use super::probes::{self, PodProcesses, ProcessStat};
+use super::probes::{PodProcesses, ProcessStat};
 
 /// The depth of the search for `kubepods`: it is at the first level, or deeper if the node is a
 /// container or the kubelet has a cgroup root of its own.
@@ -136,21 +136,6 @@ pub(crate) fn exclude_probes(
     }
 }
 
-/// Returns whether a pod runs a command of `kubectl exec`, if all its processes can be read.
-/// `reading` must have all its threads.
-pub(crate) fn has_command(
-    reading: &CpuReading,
-    pod: &Path,
-    procfs: &Path,
-    probe_timeout: Duration,
-) -> bool {
-    let containers = list_processes(pod, procfs, 2 * reading.threads.len());
-    let (Some(containers), Some(uptime)) = (containers, read_uptime(procfs)) else {
-        return false;
-    };
-    probes::has_command(&containers, probe_timeout, uptime)
-}
-
 /// Reads the processes of each container of a pod. Returns `None` if the pod has more than
 /// `count_max`.
 pub(crate) fn list_processes(
@@ -185,7 +170,8 @@ fn read_process(procfs: &Path, id: u32) -> Option<ProcessStat> {
     ProcessStat::parse(&String::from_utf8_lossy(&stat))
 }
 
-fn read_uptime(procfs: &Path) -> Option<Duration> {
+/// Returns the time since the boot, on the clock of a process's start time.
+pub(crate) fn read_uptime(procfs: &Path) -> Option<Duration> {
     let text = fs::read_to_string(procfs.join("uptime")).ok()?;
     let (seconds, _fraction) = text.split_once('.')?;
     seconds.parse().ok().map(Duration::from_secs)
@@ -483,6 +469,7 @@ mod tests {
 
         create(&container, "docker");
         assert_eq!(read(), (None, 2));
+        assert_eq!(list_processes(&pod, &procfs, 9).unwrap()[0].len(), 2);
     }
 
     #[test]
@@ -506,9 +493,9 @@ mod tests {
             fs::write(process.join("schedstat"), "30 9 2\n").unwrap();
         }
 
-        let reading = read_cpu(&pod, &procfs, 9).unwrap();
+        let listed = list_processes(&pod, &procfs, 9).unwrap();
         assert_eq!(first_process(&pod), Some(4));
-        assert!(has_command(&reading, &pod, &procfs, Duration::ZERO));
+        assert_eq!(crate::probes::commands(&listed).len(), 1);
     }
 
     #[test]

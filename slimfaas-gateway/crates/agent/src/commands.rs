@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use slimfaas_ebpf::contract::{COMMANDS_PER_POD, ExecCommand};
+use slimfaas_ebpf::contract::ExecCommand;
 
 use crate::observed::CgroupId;
 
 /// Time that a runtime may take to end a probe after its timeout.
 const KILL_DELAY: Duration = Duration::from_secs(2);
 /// Time after the start of a container within which a kubelet starts its `postStart` command.
-const HOOK_DELAY: Duration = Duration::from_secs(30);
+pub(crate) const HOOK_DELAY: Duration = Duration::from_secs(30);
 
 /// Returns whether a command is young enough to be a probe with this `timeout`.
 pub(crate) fn may_be_probe(started_at: Duration, timeout: Duration, now: Duration) -> bool {
@@ -50,14 +50,16 @@ impl ContainerCommands {
         });
     }
 
-    /// Returns whether the container has used up its pod's share of the kernel's map.
-    pub(crate) fn fills_share(&self) -> bool {
-        self.0.len() >= COMMANDS_PER_POD as usize
+    /// Returns the number of the container's entries in the kernel's map.
+    pub(crate) fn count(&self) -> usize {
+        self.0.len()
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use slimfaas_ebpf::contract::COMMANDS_PER_POD;
+
     use super::*;
 
     #[test]
@@ -78,6 +80,6 @@ mod tests {
         let now = Duration::from_secs(20);
         assert!(commands.outlasts_probe(Duration::from_secs(14), now));
         assert!(!commands.outlasts_probe(Duration::from_secs(15), now));
-        assert!(commands.fills_share());
+        assert_eq!(commands.count(), COMMANDS_PER_POD as usize);
     }
 }

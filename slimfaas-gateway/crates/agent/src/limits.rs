@@ -61,8 +61,8 @@ pub(crate) enum AgentLimit {
     /// A pod's or a namespace's share of the sampled requests.
     #[error("requests of monitors may keep pods in the namespace awake")]
     MonitorRequests,
-    /// Commands in one pod, or their descendants.
-    #[error("only the oldest commands in a pod keep it awake")]
+    /// Commands in one pod, their descendants, or the listed processes of one namespace.
+    #[error("a pod with too many processes counts as busy, which delays its stop")]
     Commands,
     /// Threads in the pods of one namespace.
     #[error("a job in the namespace that gets little CPU time may count as idle")]

@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::commands::may_be_probe;
+use crate::commands::{HOOK_DELAY, may_be_probe};
 
 /// The unit of the times in `/proc/PID/stat`, in milliseconds (`USER_HZ` is 100).
 const CLOCK_TICK_MILLIS: u64 = 10;
@@ -21,6 +21,8 @@ const SIGCHLD_MASK: u64 = 1 << 16;
 pub(crate) struct ProcessStat {
     pub(crate) id: u32,
     parent: u32,
+    /// The ID of the process that has started this one's session.
+    session: u32,
     /// The CPU time of the process, and of the children that it has waited for.
     used: Duration,
     /// Time from the boot of the node to the start of the process.
@@ -30,7 +32,7 @@ pub(crate) struct ProcessStat {
 }
 
 impl ProcessStat {
-    /// Parses the fields 1, 4, 14 to 17, 22 and 33 of `proc_pid_stat(5)`.
+    /// Parses the fields 1, 4, 6, 14 to 17, 22 and 33 of `proc_pid_stat(5)`.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         // The name of the command, in parentheses, may contain any character.
         let (id, rest) = text.split_once(" (")?;
@@ -47,6 +49,7 @@ impl ProcessStat {
         Some(Self {
             id: id.parse().ok()?,
             parent: field(4)?.parse().ok()?,
+            session: field(6)?.parse().ok()?,
             used: (14..=17).map(time).sum::<Option<Duration>>()?,
             started_at: time(22)?,
             ignores_children: field(33)?.parse::<u64>().ok()? & SIGCHLD_MASK != 0,
@@ -127,6 +130,36 @@ pub(crate) fn has_command(
         .any(|command| !may_be_probe(command.started_at, probe_timeout, uptime))
 }
 
+/// Returns whether a container runs a process that a command may have left behind.
+///
+/// The runtime starts each command in a new session, which its descendants keep or replace with an
+/// orphaned one. A session is the program's if it began with the container, or if its leader is a
+/// child of another process in the container.
+pub(crate) fn has_leftover(
+    container: &[ProcessStat],
+    probe_timeout: Duration,
+    uptime: Duration,
+) -> bool {
+    let Some(started_at) = container.iter().map(|process| process.started_at).min() else {
+        return false;
+    };
+    let ids: BTreeSet<u32> = container.iter().map(|process| process.id).collect();
+
+    let mut program_sessions = BTreeSet::new();
+    for process in container {
+        let is_early = process.started_at <= started_at + HOOK_DELAY;
+        let leads_session = process.id == process.session;
+        if is_early || (leads_session && ids.contains(&process.parent)) {
+            program_sessions.insert(process.session);
+        }
+    }
+
+    container
+        .iter()
+        .filter(|process| !program_sessions.contains(&process.session))
+        .any(|process| !may_be_probe(process.started_at, probe_timeout, uptime))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -140,6 +173,7 @@ mod tests {
         ProcessStat {
             id,
             parent,
+            session: id,
             used: Duration::from_secs(1),
             started_at: UPTIME - Duration::from_secs(age_secs),
             ignores_children: false,
@@ -204,11 +238,39 @@ mod tests {
     }
 
     #[test]
+    fn a_leftover_is_in_a_late_session_that_the_program_has_not_started() {
+        const PAUSE: u32 = 9;
+        const MAIN: u32 = 10;
+        const ENDED: u32 = 19;
+
+        for (case, parent, session, age_secs, expected) in [
+            ("a worker", MAIN, MAIN, 60, false),
+            ("an orphan of the program", PAUSE, MAIN, 60, false),
+            ("a backend of PostgreSQL", MAIN, 20, 60, false),
+            ("a daemon of the entrypoint", PAUSE, ENDED, 490, false),
+            ("a probe", SHIM, 20, 12, false),
+            ("nohup with shareProcessNamespace", PAUSE, ENDED, 60, true),
+            ("tmux with shareProcessNamespace", PAUSE, 20, 60, true),
+            ("a command with hostPID", SHIM, 20, 60, true),
+            ("nohup without BTF", MAIN, ENDED, 60, true),
+        ] {
+            let other = ProcessStat {
+                session,
+                ..process(20, parent, age_secs)
+            };
+            let container = [other, process(MAIN, SHIM, 500)];
+            let found = has_leftover(&container, Duration::from_secs(10), UPTIME);
+            assert_eq!(found, expected, "{case}");
+        }
+    }
+
+    #[test]
     fn parses_a_process_with_any_name() {
         let text = "42 (a) S 9 (b) R 7 42 42 0 -1 4194304 95 0 0 0 100 20 3 4 20 0 1 0 5000 27 0 0 0 0 0 0 0 0 0 65536 0\n";
         let expected = ProcessStat {
             id: 42,
             parent: 7,
+            session: 42,
             used: Duration::from_millis(1270),
             started_at: Duration::from_secs(50),
             ignores_children: true,

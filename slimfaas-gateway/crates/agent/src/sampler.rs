@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use slimfaas_ebpf::contract::{PortFlags, PortKey};
+use slimfaas_ebpf::contract::{COMMANDS_PER_POD, PortFlags, PortKey};
 use slimfaas_model::access::visibility::CallerSelector;
 use slimfaas_model::agent::{PodConnections, PodWork, WorkKind};
 use slimfaas_model::share::Tally;
@@ -23,13 +23,15 @@ use crate::limits::{AgentLimit, ExceededLimits};
 use crate::observed::{CgroupId, ObservedState, PodCgroup};
 use crate::older::OlderConnections;
 use crate::policy::NodePolicy;
-use crate::{cgroups, requests};
+use crate::{cgroups, probes, requests};
 
 /// Time for which the requests to a namespace are not sampled after they have crowded out others.
 const CROWDING_PAUSE: Duration = Duration::from_secs(600);
 
 /// Maximum number of threads of one namespace whose waits for a CPU are read. Each takes one file.
 const THREADS_MAX: usize = 2048;
+/// Maximum number of processes of one namespace that are listed. Each takes one file.
+const PROCESSES_MAX: usize = 2048;
 
 type LocalPods<'a> = BTreeMap<CgroupId, &'a NodePod>;
 
@@ -41,8 +43,8 @@ pub(crate) struct UseSampler {
     descendants: CommandReading,
     /// The kernel records the commands in containers.
     has_command_programs: bool,
-    /// The pods in which the last list of processes had a command that the kernel does not record.
-    listed_commands: BTreeSet<CgroupId>,
+    /// The last list of processes of each pod whose commands the kernel does not record.
+    listings: BTreeMap<CgroupId, ProcessListing>,
     cpu_meters: BTreeMap<CgroupId, CpuMeter>,
     /// The end of each namespace's [`CROWDING_PAUSE`].
     unsampled_until: BTreeMap<Arc<str>, Duration>,
@@ -78,8 +80,8 @@ impl UseSampler {
         let existing: BTreeSet<_> = cgroups.map(|cgroup| cgroup.id).collect();
         self.cpu_meters
             .retain(|cgroup, _| followed.contains_key(cgroup));
-        self.listed_commands
-            .retain(|cgroup| followed.contains_key(cgroup));
+        self.listings
+            .retain(|cgroup, _| followed.contains_key(cgroup));
 
         self.is_following = false;
         let counts = &kernel.connections;
@@ -131,7 +133,13 @@ impl UseSampler {
             self.read_commands(commands, observed, &pods)?;
         }
         self.has_command_programs = kernel.commands.is_some();
-        for cgroup in self.commands.pods.iter().chain(&self.listed_commands) {
+        self.list_processes(observed, now);
+        let listed = self
+            .listings
+            .iter()
+            .filter(|(_, listing)| listing.has_command)
+            .map(|(cgroup, _)| cgroup);
+        for cgroup in self.commands.pods.iter().chain(listed) {
             let callers = reading.entry(*cgroup).or_default();
             callers.entry(CallerKey::Command).or_default().open += 1;
         }
@@ -315,6 +323,49 @@ impl UseSampler {
         Ok(())
     }
 
+    /// Lists the processes of the pods that need it, once in each [`cpu::WINDOW`].
+    fn list_processes(&mut self, observed: &ObservedState, now: Duration) {
+        let mut former = std::mem::take(&mut self.listings);
+        let mut listed = Tally::<Arc<str>, usize>::default();
+
+        for (pod, cgroup) in reported_pods(observed) {
+            let Some(access) = &pod.access else { continue };
+            // The kernel recognizes a command by the first process of its PID namespace.
+            if self.has_command_programs && access.pid_namespace == PidNamespace::Container {
+                continue;
+            }
+
+            let room = PROCESSES_MAX.saturating_sub(listed.held(&pod.owner.namespace));
+            let listing = match former.remove(&cgroup.id) {
+                Some(listing) if now < listing.read_at + cpu::WINDOW => listing,
+                _ => ProcessListing::read(&cgroup.path, access, room, now),
+            };
+            if listing.work == Some(WorkKind::Unobserved) {
+                self.record(AgentLimit::Commands, pod);
+            }
+            listed.add(Arc::clone(&pod.owner.namespace), listing.process_count);
+            self.listings.insert(cgroup.id, listing);
+        }
+    }
+
+    /// Returns the work that a person may have left in a pod.
+    fn leftover_work(&self, pod: &NodePod, cgroup: CgroupId) -> Option<WorkKind> {
+        // A debug container can outlive its user's session, so it does not count as use.
+        let is_debugged = pod.access.as_ref().is_some_and(|access| access.is_debugged);
+        if is_debugged || self.descendants.pods.contains(&cgroup) {
+            return Some(WorkKind::Process);
+        }
+
+        let readings = [&self.commands, &self.descendants];
+        if readings
+            .iter()
+            .any(|reading| reading.overflowed.contains(&cgroup))
+        {
+            return Some(WorkKind::Unobserved);
+        }
+        self.listings.get(&cgroup)?.work
+    }
+
     /// Returns whether a pod is busy, and adds its threads to those of its namespace. Its cgroup is
     /// read only once in each [`cpu::WINDOW`].
     fn measure_work(
@@ -324,10 +375,6 @@ impl UseSampler {
         threads: &mut Tally<Arc<str>, usize>,
         now: Duration,
     ) -> PodWork {
-        // A debug container can outlive its user's session, so it does not count as use.
-        let is_debugged = pod.access.as_ref().is_some_and(|access| access.is_debugged);
-        let has_process = is_debugged || self.descendants.pods.contains(&cgroup.id);
-
         // The pod's start is no work, but a job may fail its readiness probe later.
         let meter = self.cpu_meters.get(&cgroup.id);
         if meter.map_or(pod.is_ready, |meter| meter.is_due(now)) {
@@ -339,30 +386,23 @@ impl UseSampler {
         if let Some(meter) = meter {
             threads.add(Arc::clone(&pod.owner.namespace), meter.thread_count());
         }
-        if has_process {
-            return PodWork::Busy(WorkKind::Process);
+        if let Some(kind) = self.leftover_work(pod, cgroup.id) {
+            return PodWork::Busy(kind);
         }
         meter.map_or(PodWork::Unmeasured, CpuMeter::work)
     }
 
     fn read_cpu(&mut self, pod: &NodePod, cgroup: &PodCgroup, threads_max: usize, now: Duration) {
         let procfs = Path::new("/proc");
-        self.listed_commands.remove(&cgroup.id);
         let Some(mut reading) = cgroups::read_cpu(&cgroup.path, procfs, threads_max) else {
             return;
         };
         if reading.threads.len() == threads_max {
             self.record(AgentLimit::Threads, pod);
-        } else if let Some(access) = &pod.access {
-            let timeout = access.probe_timeout;
-            if self.needs_process_list(access)
-                && cgroups::has_command(&reading, &cgroup.path, procfs, timeout)
-            {
-                self.listed_commands.insert(cgroup.id);
-            }
-            if !timeout.is_zero() {
-                cgroups::exclude_probes(&mut reading, &cgroup.path, procfs, timeout);
-            }
+        } else if let Some(access) = &pod.access
+            && !access.probe_timeout.is_zero()
+        {
+            cgroups::exclude_probes(&mut reading, &cgroup.path, procfs, access.probe_timeout);
         }
 
         match self.cpu_meters.entry(cgroup.id) {
@@ -373,19 +413,49 @@ impl UseSampler {
         }
     }
 
-    /// Returns whether the commands in a pod are found by listing its processes.
-    fn needs_process_list(&self, access: &PodAccess) -> bool {
-        match access.pid_namespace {
-            PidNamespace::Container => !self.has_command_programs,
-            PidNamespace::Pod => true,
-            // The runtime adopts the daemons of such a pod, which then look like commands.
-            PidNamespace::Node => false,
-        }
-    }
-
     fn record(&mut self, limit: AgentLimit, pod: &NodePod) {
         self.exceeded
             .insert(limit, Arc::clone(&pod.owner.namespace));
+    }
+}
+
+/// The signs of `kubectl exec` in one list of a pod's processes.
+struct ProcessListing {
+    read_at: Duration,
+    /// The pod's part of its namespace's [`PROCESSES_MAX`].
+    process_count: usize,
+    has_command: bool,
+    work: Option<WorkKind>,
+}
+
+impl ProcessListing {
+    /// Lists the processes in the cgroup of a `pod`. One with more than `count_max` is busy.
+    fn read(pod: &Path, access: &PodAccess, count_max: usize, now: Duration) -> Self {
+        let procfs = Path::new("/proc");
+        let containers = cgroups::list_processes(pod, procfs, count_max);
+        let (Some(containers), Some(uptime)) = (containers, cgroups::read_uptime(procfs)) else {
+            return Self {
+                read_at: now,
+                process_count: count_max,
+                has_command: false,
+                work: Some(WorkKind::Unobserved),
+            };
+        };
+
+        // With `hostPID`, the runtime adopts the pod's daemons, which then look like commands.
+        let timeout = access.probe_timeout;
+        let has_command = access.pid_namespace != PidNamespace::Node
+            && probes::has_command(&containers, timeout, uptime);
+        let has_leftover = containers
+            .iter()
+            .any(|container| probes::has_leftover(container, timeout, uptime));
+
+        Self {
+            read_at: now,
+            process_count: containers.iter().map(Vec::len).sum(),
+            has_command,
+            work: has_leftover.then_some(WorkKind::Process),
+        }
     }
 }
 
@@ -403,6 +473,9 @@ struct CommandReading {
     read_at: Duration,
     /// The pod of each container with a process that is too old for a probe.
     pods: Vec<CgroupId>,
+    /// The pods that have ever used up their share of the map. A process that found no room stays
+    /// unknown for as long as it runs.
+    overflowed: BTreeSet<CgroupId>,
     /// The pod of each container in the map; `None` if it is not a pod of this node.
     container_pods: BTreeMap<CgroupId, Option<CgroupId>>,
 }
@@ -426,6 +499,8 @@ impl CommandReading {
 
         let booted_at = Duration::from_millis(clock::unix_millis()).saturating_sub(now);
         self.pods.clear();
+        self.overflowed.retain(|cgroup| pods.contains_key(cgroup));
+        let mut entries = Tally::<CgroupId, usize>::default();
         for (container, mut commands) in containers {
             let entry = self.container_pods.entry(container);
             let cgroup = *entry.or_insert_with(|| find_pod(observed, container));
@@ -433,7 +508,9 @@ impl CommandReading {
                 continue;
             };
 
-            if commands.fills_share() {
+            entries.add(*cgroup, commands.count());
+            if entries.held(cgroup) >= COMMANDS_PER_POD as usize {
+                self.overflowed.insert(*cgroup);
                 exceeded.insert(AgentLimit::Commands, Arc::clone(&pod.owner.namespace));
             }
             let Some(access) = &pod.access else { continue };

@@ -163,6 +163,9 @@ pub enum WorkKind {
     Cpu,
     /// A process that descends from `kubectl exec`, or a container of `kubectl debug`, is running.
     Process,
+    /// The pod has had more processes than the agent follows, so one of `kubectl exec` may be
+    /// running.
+    Unobserved,
 }
 
 /// The state of a pod's guard.

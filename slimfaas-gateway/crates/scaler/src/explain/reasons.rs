@@ -41,6 +41,9 @@ fn clause(reason: &Reason, spec: &FunctionSpec, it: &str) -> String {
         Reason::Working(WorkKind::Process) => {
             format!("{it} runs a process that `kubectl exec` or `kubectl debug` has left behind")
         }
+        Reason::Working(WorkKind::Unobserved) => {
+            format!("{it} has had too many processes to tell whether `kubectl exec` has left one")
+        }
         Reason::FinishingCalls => format!("{it} still runs queued calls"),
         Reason::DependentWaiting(other) => format!("{other} depends on {it} and is in use"),
         Reason::DependentCalled(other) => format!("{other} depends on {it} and was called"),

@@ -99,7 +99,12 @@ pub(super) fn begin_counting(state: &mut CountedSocket, role: SocketRole) {
     }
 
     state.role = role;
-    state.counted_as = state.exchange.connection_use();
+    // An adopted connection may have carried data, so it is no spare one of a pool.
+    state.counted_as = if role == SocketRole::ADOPTED {
+        ConnectionUse::BUSY
+    } else {
+        state.exchange.connection_use()
+    };
     count(state, 1);
 }
 

@@ -288,6 +288,50 @@ fn silent_connections_that_are_older_than_the_agent_count_until_they_end_or_are_
 }
 
 #[test]
+fn an_idle_connection_hides_no_silent_session_that_is_older_than_the_agent() {
+    with_fixture("a_session_beside_a_pool", |fixture| {
+        let node = CountingNode::new(fixture)?;
+        let mut session = Conversation::new(&node, "shop/orders", "edge/envoy")?;
+        let mut pool = Conversation::new(&node, "shop/orders", "edge/envoy")?;
+        session.open_from("127.0.0.9", 5432)?;
+        pool.open_from("127.0.0.9", 8080)?;
+        let _agent = node.setup.start_agent_with(&[])?;
+        node.wait_report("both are use", |report| report.open == 2)?;
+
+        pool.ask(VISIT)?;
+        pool.answer(OK)?;
+        node.wait_report("only the session is use", |report| {
+            (report.open, report.passive) == (1, 1)
+        })?;
+
+        // The kernel adopts the session when the server acknowledges this.
+        session.ask("select pg_sleep(600);")?;
+        let report = node.next_report("orders")?;
+        ensure!((report.open, report.passive) == (1, 1), "{report:?}");
+        Ok(())
+    });
+}
+
+#[test]
+fn an_older_session_on_the_nodes_network_counts_by_the_pods_ports() {
+    with_fixture("older_on_the_nodes_network", |fixture| {
+        let node = CountingNode::new(fixture)?;
+        let mut session = Conversation::new(&node, "shop/orders", "tools/psql")?;
+        let mut other = Conversation::new(&node, "bank/db", "tools/psql")?;
+        node.put_pod("shop/orders", |pod| {
+            pod["spec"]["hostNetwork"] = true.into();
+            pod["spec"]["containers"][0]["ports"] = json!([{"containerPort": 5432}]);
+        })?;
+        session.open_from("127.0.0.8", 5432)?;
+        other.open_from("127.0.0.8", 6379)?;
+
+        let _agent = node.setup.start_agent_with(&[])?;
+
+        node.wait_report("only its own session is use", |report| report.open == 1)
+    });
+}
+
+#[test]
 fn a_worker_whose_silent_connection_is_older_than_the_agent_is_a_calling_member() {
     with_fixture("a_silent_worker", |fixture| {
         let node = CountingNode::new(fixture)?;

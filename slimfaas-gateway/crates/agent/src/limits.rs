@@ -55,7 +55,8 @@ pub(crate) enum AgentLimit {
     /// Callers that one pod names.
     #[error("a pod names too many callers, and does not admit the last ones")]
     Rules,
-    /// A namespace's share of the callers whose connections are counted separately.
+    /// A namespace's share of the callers whose connections are counted separately, or of the
+    /// connections that are older than the count.
     #[error("connections between members count as use, so groups in the namespace may stay awake")]
     Callers,
     /// A pod's or a namespace's share of the sampled requests.

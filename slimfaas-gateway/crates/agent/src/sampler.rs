@@ -21,7 +21,7 @@ use crate::cpu::{self, CpuMeter};
 use crate::kernel::{self, CommandMap, ConnectionCounts, Kernel, KernelCommands, KernelError};
 use crate::limits::{AgentLimit, ExceededLimits};
 use crate::observed::{CgroupId, ObservedState, PodCgroup};
-use crate::older::OlderConnections;
+use crate::older::{self, OlderConnections};
 use crate::policy::NodePolicy;
 use crate::{cgroups, probes, requests};
 
@@ -129,6 +129,7 @@ impl UseSampler {
         self.evict_callers(counts, &pods, &mut reading)?;
         self.older.update(reported_pods(observed), counts, now);
         let uncounted = self.add_older_connections(observed, policy, &mut reading);
+        self.add_overflows(&pods, &mut reading);
         if let Some(commands) = &kernel.commands {
             self.read_commands(commands, observed, &pods)?;
         }
@@ -247,11 +248,8 @@ impl UseSampler {
         Ok(())
     }
 
-    /// Adds the connections that the kernel has not adopted yet, as silent ones. Returns their
-    /// number for each pod.
-    ///
-    /// A caller with a counted connection gets none: that may be the same connection, and otherwise
-    /// silent ones would not change whether the caller uses the pod.
+    /// Adds the connections that the kernel has not adopted yet, as busy ones. Returns their number
+    /// for each pod.
     fn add_older_connections(
         &self,
         observed: &ObservedState,
@@ -260,38 +258,42 @@ impl UseSampler {
     ) -> Tally<CgroupId> {
         let mut added = Tally::default();
         for (cgroup, callers) in reading {
-            let mut by_address = BTreeMap::<_, u64>::new();
-            for (ip, port) in self.older.of(*cgroup) {
+            let listed = self.older.of(*cgroup).filter_map(|(ip, port, age)| {
                 let flags = policy.maps.ports.get(&PortKey::new(*cgroup, port));
-                if !flags.is_some_and(|flags| flags.has(PortFlags::NO_CALLS)) {
-                    *by_address.entry(ip).or_default() += 1;
-                }
-            }
-            if by_address.is_empty() {
-                continue;
-            }
+                let is_passive = flags.is_some_and(|flags| flags.has(PortFlags::NO_CALLS));
+                (!is_passive).then_some((ip, age))
+            });
+            let uncounted = older::uncounted(listed, callers, |caller| {
+                identify(caller, observed, policy).map(|workload| workload.owner)
+            });
 
-            let counted_workloads: BTreeSet<_> = callers
-                .iter()
-                .filter(|(_, counts)| connections::open_count(counts.open) > 0)
-                .filter_map(|(caller, _)| Some(identify(*caller, observed, policy)?.owner))
-                .collect();
-            for (ip, count) in by_address {
+            for (ip, count) in uncounted {
                 // Even an empty entry keeps the caller's workload known once its pod has gone.
                 let counts = callers.entry(CallerKey::Address(ip)).or_default();
                 // A gateway knows its own calls.
-                let is_known = observed.pods.at_address(ip).any(|pod| {
-                    counted_workloads.contains(&pod.owner)
-                        || observed.installation_of(pod).is_some()
-                });
-                if !is_known && connections::open_count(counts.open) == 0 {
-                    counts.open = count;
-                    counts.silent = count;
-                    added.add(*cgroup, count);
+                let is_gateway = observed
+                    .pods
+                    .at_address(ip)
+                    .any(|pod| observed.installation_of(pod).is_some());
+                if !is_gateway {
+                    let open = connections::open_count(counts.open).saturating_add(count);
+                    counts.open = open.into();
+                    added.add(*cgroup, u64::from(count));
                 }
             }
         }
         added
+    }
+
+    /// Adds a busy connection to each pod whose older connections are too many to keep.
+    fn add_overflows(&mut self, pods: &LocalPods<'_>, reading: &mut CallerCounts) {
+        for (cgroup, pod) in pods {
+            if self.older.overflows(*cgroup) {
+                let callers = reading.entry(*cgroup).or_default();
+                callers.entry(CallerKey::UNTRACKED).or_default().open += 1;
+                self.record(AgentLimit::Callers, pod);
+            }
+        }
     }
 
     /// Finds the containers in which a person runs a command, and the processes that commands have

@@ -125,6 +125,8 @@ pub(crate) struct PodAccess {
     pub(crate) is_debugged: bool,
     /// Ports that every caller may connect to.
     pub(crate) open_ports: Vec<u16>,
+    /// The declared ports of a pod on the node's network.
+    pub(crate) host_ports: Vec<u16>,
     /// Ports that serve metrics.
     pub(crate) scrape_ports: Vec<u16>,
     /// Ports that receive calls, by the function's plan.
@@ -186,6 +188,7 @@ impl PodAccess {
             pid_namespace: local.pid_namespace,
             is_debugged: local.is_debugged,
             open_ports: open_ports.collect(),
+            host_ports: host_ports(&local.traits),
             scrape_ports: local.scrape_ports.clone(),
             // The call ports depend on the Services, so `PlannedPod::replan` sets them.
             call_ports: Vec::new(),
@@ -580,6 +583,13 @@ fn is_debugged(object: &PodObject) -> bool {
         .flat_map(|status| status.ephemeral_container_statuses.iter().flatten())
         .filter_map(|container| container.state.as_ref())
         .any(|state| state.running.is_some())
+}
+
+fn host_ports(traits: &PodTraits) -> Vec<u16> {
+    if !traits.uses_host_network {
+        return Vec::new();
+    }
+    traits.ports.all.iter().map(|port| port.number).collect()
 }
 
 /// Returns at most one port more than the limit, which shows that the limit is exceeded.

@@ -24,9 +24,11 @@ use super::{connections, guard, maps, samples};
 
 const PASS: i32 = 1;
 const IPPROTO_TCP: u32 = 6;
-/// Lines or chunks that one call of [`follow_response`] follows.
-const STEPS_PER_CALL: u32 = 8;
-/// Maximum number of those calls for one packet, which is enough for 500 chunks.
+/// Lines or chunks that one call of [`follow_steps`] follows.
+const STEPS_PER_BATCH: u32 = 8;
+/// Number of those batches in one call of [`follow_response`].
+const BATCHES_PER_CALL: u32 = 32;
+/// Maximum number of those calls for one packet, which is enough for 64 KiB of the smallest chunks.
 const CALLS_MAX: u32 = 128;
 /// Bytes that are sampled of a POST request. No monitor sends one, so only its path is needed.
 const POST_BYTES: u32 = 128;
@@ -198,12 +200,26 @@ fn send(state: *mut CountedSocket, packet: *mut __sk_buff, data: SegmentData) {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn follow_response(packet: *mut __sk_buff, len: u32) -> u32 {
+    let mut left = len;
+    for _ in 0..BATCHES_PER_CALL {
+        left = follow_steps(packet, left);
+        if left == 0 {
+            break;
+        }
+    }
+    left
+}
+
+/// Follows one batch of [`follow_response`], and is a global function for the same reason.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn follow_steps(packet: *mut __sk_buff, len: u32) -> u32 {
     let Some(state) = socket_state(packet) else {
         return 0;
     };
 
     let mut left = len;
-    for _ in 0..STEPS_PER_CALL {
+    for _ in 0..STEPS_PER_BATCH {
         left -= state
             .exchange
             .send(left, || load_last::<_, WINDOW_BYTES>(packet, left));

@@ -69,9 +69,11 @@ fn http_is_use_from_a_request_to_the_end_of_its_response() {
 
         let chunks = format!("1a\r\n{:26}\r\n", "").repeat(300) + "3\r\n0\r\n\r\n";
         let stream = format!("{CHUNKED}{chunks}");
+        let tiny_chunks = format!("{CHUNKED}{}", "1\r\n.\r\n".repeat(2000));
         for (start, end) in [
             OK.split_at(OK.len() - 1),
             (&stream, "0\r\nDigest: 1\r\n\r\n"),
+            (&tiny_chunks, "0\r\n\r\n"),
         ] {
             talk.ask(VISIT)?;
             node.wait_report("the request is use", |report| report.open == 1)?;

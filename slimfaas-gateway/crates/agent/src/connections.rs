@@ -29,8 +29,6 @@ const CALLERS_MAX: usize = 4;
 const OTHER_CALLERS_MAX: usize = 8;
 /// Maximum number of unidentified callers whose addresses a report has for one pod.
 const ADDRESSES_MAX: usize = 4;
-/// Maximum number of callers whose use of one pod a dry run tells apart.
-const ACTIVITIES_MAX: usize = 8;
 /// Maximum number of members that a report names for one pod.
 const MEMBERS_MAX: usize = 32;
 /// Number of entries in the kernel's map of callers from which namespaces compete for it.
@@ -350,17 +348,10 @@ impl PodCallers {
         let unused = open_count(total.direct).saturating_sub(open);
         let used_at = users.first().map_or(Duration::ZERO, |user| user.used_at);
 
-        let mut by_caller = Vec::new();
-        if let Some(access) = &pod.access
-            && access.run_mode.is_dry()
-        {
-            let active = users.iter().filter(|user| !user.used_at.is_zero());
-            by_caller.extend(active.take(ACTIVITIES_MAX).map(|user| CallerActivity {
-                name: user.name(),
-                open: user.busy,
-                idle_ms: millis(now.saturating_sub(user.used_at)),
-            }));
-        }
+        let by_caller = match &pod.access {
+            Some(access) if access.run_mode.is_dry() => activities(&users, now),
+            _ => Vec::new(),
+        };
 
         let recent = users.iter().filter(|user| user.is_recent(now));
         let addresses = recent
@@ -407,6 +398,28 @@ impl PodCallers {
             ..PodConnections::default()
         }
     }
+}
+
+/// Returns the use by each workload among `users`, and by the latest of the others. A dry run only
+/// ignores workloads, and an outside client can have any number of addresses.
+fn activities(users: &[&CountedCaller], now: Duration) -> Vec<CallerActivity> {
+    let mut activities = Vec::new();
+    let mut has_other = false;
+    for user in users.iter().filter(|user| !user.used_at.is_zero()) {
+        if user.workload.is_none() {
+            if has_other {
+                continue;
+            }
+            has_other = true;
+        }
+
+        activities.push(CallerActivity {
+            name: user.name(),
+            open: user.busy,
+            idle_ms: millis(now.saturating_sub(user.used_at)),
+        });
+    }
+    activities
 }
 
 /// Drops the members that a report has no room for. Returns the limit if there were any.
@@ -467,6 +480,7 @@ mod tests {
 
     use serde_json::json;
     use slimfaas_kube_objects::fixtures::decoded;
+    use slimfaas_model::scaling::group::RunMode;
 
     use super::*;
 
@@ -522,6 +536,15 @@ mod tests {
         reading: &[(CallerKey, CallerConnections)],
         workloads: &[(CallerKey, CallingWorkload)],
     ) -> PodConnections {
+        observe_in(RunMode::Real, callers, reading, workloads)
+    }
+
+    fn observe_in(
+        run_mode: RunMode,
+        callers: &mut PodCallers,
+        reading: &[(CallerKey, CallerConnections)],
+        workloads: &[(CallerKey, CallingWorkload)],
+    ) -> PodConnections {
         let annotations = json!({
             "SlimFaas/Function": "true",
             "SlimFaas/NoWake": "Network:10.0.0.0/28, Caller:backup",
@@ -532,6 +555,7 @@ mod tests {
         });
         let mut pod = NodePod::of(&decoded(&object), "n").unwrap();
         pod.group = member("shop", "db").member.map(|member| member.group);
+        pod.access.as_mut().unwrap().run_mode = run_mode;
 
         let now = Duration::from_millis(NOW_MS);
         let workloads: BTreeMap<_, _> = workloads.iter().cloned().collect();
@@ -577,6 +601,26 @@ mod tests {
 
         let expected = [19, 18, 17, 16].map(|number| IpAddr::from([192, 0, 2, number]));
         assert_eq!(report.addresses, expected);
+    }
+
+    #[test]
+    fn a_dry_run_can_ignore_the_pools_of_any_number_of_workloads() {
+        let mut previews = Vec::new();
+        let mut all = Vec::new();
+        for number in 10..110_u8 {
+            let key = CallerKey::Workload(Identity(number.into()));
+            previews.push((key, outsider(&format!("preview-{number}"), "web")));
+            all.push((key, counts(2, 10)));
+
+            let client = CallerKey::Address([192, 0, 2, number].into());
+            all.push((client, counts(0, number.into())));
+        }
+
+        let mut report = observe_in(RunMode::Dry, &mut PodCallers::default(), &all, &previews);
+        assert_eq!((report.open, report.by_caller.len()), (200, 101));
+
+        report.ignore_callers(|_, name| name == "web");
+        assert_eq!((report.open, report.idle_ms), (0, NOW_MS - 109));
     }
 
     #[test]

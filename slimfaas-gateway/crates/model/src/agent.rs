@@ -82,7 +82,8 @@ pub struct PodConnections {
     pub members: Vec<String>,
     /// The work inside the pod, which is no use: it delays a stop, and wakes nothing.
     pub work: PodWork,
-    /// In a dry run, the part that each caller has in the use, the latest first.
+    /// In a dry run, the part that each calling workload and the latest other caller have in the
+    /// use, the latest first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub by_caller: Vec<CallerActivity>,
 }

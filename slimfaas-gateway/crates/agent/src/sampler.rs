@@ -80,8 +80,6 @@ impl UseSampler {
         let existing: BTreeSet<_> = cgroups.map(|cgroup| cgroup.id).collect();
         self.cpu_meters
             .retain(|cgroup, _| followed.contains_key(cgroup));
-        self.listings
-            .retain(|cgroup, _| followed.contains_key(cgroup));
 
         self.is_following = false;
         let counts = &kernel.connections;

@@ -42,7 +42,8 @@ fn wait_work(node: &CountingNode, what: &str, expected: PodWork) -> Result<()> {
     node.wait_report(what, |report| report.work == expected)
 }
 
-/// A container with a PID namespace of its own. Dropping it ends all its processes.
+/// A container with a PID and a network namespace of its own. The latter keeps other tests out of
+/// its share of the kernel's maps. Dropping it ends all its processes.
 struct Container<'a> {
     cgroup: &'a Path,
     runtime: Child,
@@ -54,7 +55,7 @@ impl<'a> Container<'a> {
 
     fn start(cgroup: &'a Path) -> Result<Self> {
         let runtime = Command::new("unshare")
-            .args(["--pid", "--kill-child", "sh", "-c", Self::ENTER])
+            .args(["--pid", "--net", "--kill-child", "sh", "-c", Self::ENTER])
             .arg(cgroup)
             .arg("exec sleep 600")
             .spawn()?;
@@ -68,9 +69,11 @@ impl<'a> Container<'a> {
 
     /// Runs a command, as a runtime does for `kubectl exec` and for hooks.
     fn exec(&self, script: &str) -> Result<()> {
-        let namespace = format!("--pid=/proc/{}/ns/pid_for_children", self.runtime.id());
+        let runtime = self.runtime.id();
         let status = Command::new("nsenter")
-            .args([&namespace, "sh", "-c", Self::ENTER])
+            .arg(format!("--pid=/proc/{runtime}/ns/pid_for_children"))
+            .arg(format!("--net=/proc/{runtime}/ns/net"))
+            .args(["sh", "-c", Self::ENTER])
             .arg(self.cgroup)
             .arg(script)
             .status()?;

@@ -113,7 +113,7 @@ fn a_process_that_is_left_behind_is_work_unless_it_began_with_a_start_hook() {
 }
 
 #[test]
-fn a_pod_is_busy_once_a_hook_has_left_more_processes_than_the_kernel_records() {
+fn the_many_processes_of_a_hook_are_no_work_and_hide_none() {
     with_fixture("too_many_descendants", |fixture| {
         if !Path::new("/sys/kernel/btf/vmlinux").try_exists()? {
             report::line(format_args!("not tried, since this kernel has no BTF"));
@@ -128,8 +128,13 @@ fn a_pod_is_busy_once_a_hook_has_left_more_processes_than_the_kernel_records() {
         put_hooked_pod(&node, &clock::utc().to_rfc3339())?;
         container.exec("for number in $(seq 40); do sleep 600 & done")?;
 
-        let unobserved = PodWork::Busy(WorkKind::Unobserved);
-        wait_work(&node, "further processes may be work", unobserved)
+        // A command in the first 30 seconds of a container could be its hook.
+        container.exec("sleep 31")?;
+        wait_work(&node, "the processes are the hook's", PodWork::Idle)?;
+
+        // A runtime starts each command in a new session.
+        container.exec("setsid sh -c 'sleep 600 &'")?;
+        wait_work(&node, "a further process is work", HAS_PROCESS)
     });
 }
 

@@ -63,7 +63,7 @@ pub(crate) enum AgentLimit {
     #[error("requests of monitors may keep pods in the namespace awake")]
     MonitorRequests,
     /// Commands in one pod, their descendants, or the listed processes of one namespace.
-    #[error("a pod with too many processes counts as busy, which delays its stop")]
+    #[error("a pod has too many processes to tell exactly what `kubectl exec` has left behind")]
     Commands,
     /// Threads in the pods of one namespace.
     #[error("a job in the namespace that gets little CPU time may count as idle")]

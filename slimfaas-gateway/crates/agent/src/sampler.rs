@@ -330,8 +330,7 @@ impl UseSampler {
 
         for (pod, cgroup) in reported_pods(observed) {
             let Some(access) = &pod.access else { continue };
-            // The kernel recognizes a command by the first process of its PID namespace.
-            if self.has_command_programs && access.pid_namespace == PidNamespace::Container {
+            if self.kernel_records_commands(cgroup.id, access) {
                 continue;
             }
 
@@ -348,20 +347,23 @@ impl UseSampler {
         }
     }
 
+    /// Returns whether the kernel's maps have all commands of a pod, and their descendants.
+    fn kernel_records_commands(&self, cgroup: CgroupId, access: &PodAccess) -> bool {
+        let has_overflowed = self.commands.overflowed.contains(&cgroup)
+            || self.descendants.overflowed.contains(&cgroup);
+
+        // The kernel recognizes a command by the first process of its PID namespace.
+        self.has_command_programs
+            && access.pid_namespace == PidNamespace::Container
+            && !has_overflowed
+    }
+
     /// Returns the work that a person may have left in a pod.
     fn leftover_work(&self, pod: &NodePod, cgroup: CgroupId) -> Option<WorkKind> {
         // A debug container can outlive its user's session, so it does not count as use.
         let is_debugged = pod.access.as_ref().is_some_and(|access| access.is_debugged);
         if is_debugged || self.descendants.pods.contains(&cgroup) {
             return Some(WorkKind::Process);
-        }
-
-        let readings = [&self.commands, &self.descendants];
-        if readings
-            .iter()
-            .any(|reading| reading.overflowed.contains(&cgroup))
-        {
-            return Some(WorkKind::Unobserved);
         }
         self.listings.get(&cgroup)?.work
     }
@@ -473,8 +475,8 @@ struct CommandReading {
     read_at: Duration,
     /// The pod of each container with a process that is too old for a probe.
     pods: Vec<CgroupId>,
-    /// The pods that have ever used up their share of the map. A process that found no room stays
-    /// unknown for as long as it runs.
+    /// The pods that have ever used up their share of the map. The map never gets a process that
+    /// found no room.
     overflowed: BTreeSet<CgroupId>,
     /// The pod of each container in the map; `None` if it is not a pod of this node.
     container_pods: BTreeMap<CgroupId, Option<CgroupId>>,

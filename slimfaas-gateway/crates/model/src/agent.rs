@@ -164,8 +164,7 @@ pub enum WorkKind {
     Cpu,
     /// A process that descends from `kubectl exec`, or a container of `kubectl debug`, is running.
     Process,
-    /// The pod has had more processes than the agent follows, so one of `kubectl exec` may be
-    /// running.
+    /// The pod has more processes than the agent lists, so one of `kubectl exec` may be running.
     Unobserved,
 }
 

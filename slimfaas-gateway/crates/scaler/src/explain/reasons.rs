@@ -42,7 +42,7 @@ fn clause(reason: &Reason, spec: &FunctionSpec, it: &str) -> String {
             format!("{it} runs a process that `kubectl exec` or `kubectl debug` has left behind")
         }
         Reason::Working(WorkKind::Unobserved) => {
-            format!("{it} has had too many processes to tell whether `kubectl exec` has left one")
+            format!("{it} has too many processes to tell whether `kubectl exec` has left one")
         }
         Reason::FinishingCalls => format!("{it} still runs queued calls"),
         Reason::DependentWaiting(other) => format!("{other} depends on {it} and is in use"),

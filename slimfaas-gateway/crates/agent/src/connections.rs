@@ -16,6 +16,7 @@ use slimfaas_model::access::visibility::CallerSelector;
 use slimfaas_model::agent::{CallerActivity, NODE_CALLER, PodConnections, UNIDENTIFIED_CALLER};
 use slimfaas_model::example::{UseExample, UseState};
 use slimfaas_model::scaling::group::GroupId;
+use slimfaas_model::share::Tally;
 use slimfaas_model::time::duration::millis;
 
 use super::observed::CgroupId;
@@ -29,6 +30,9 @@ const CALLERS_MAX: usize = 4;
 const OTHER_CALLERS_MAX: usize = 8;
 /// Maximum number of unidentified callers whose addresses a report has for one pod.
 const ADDRESSES_MAX: usize = 4;
+/// Maximum number of callers whose use a dry run tells apart, for all pods of one namespace. With
+/// the longest names, they still fit a report.
+const ACTIVITIES_MAX: usize = 512;
 /// Maximum number of members that a report names for one pod.
 const MEMBERS_MAX: usize = 32;
 /// Number of entries in the kernel's map of callers from which namespaces compete for it.
@@ -332,7 +336,7 @@ impl PodCallers {
     }
 
     /// Builds the report on a pod with these `total` counts. `now` is the time of
-    /// `CLOCK_MONOTONIC`. Apply [`limit_members`] before sending it.
+    /// `CLOCK_MONOTONIC`. Apply [`limit_members`] and [`limit_activities`] before sending it.
     pub(crate) fn report(
         &self,
         pod: &NodePod,
@@ -430,6 +434,22 @@ pub(crate) fn limit_members(report: &mut PodConnections) -> Option<AgentLimit> {
 
     report.members.truncate(MEMBERS_MAX);
     Some(AgentLimit::Members)
+}
+
+/// Drops the callers of a dry run that the pod's namespace has no room for, and adds the others to
+/// those `reported` for it. Returns the limit if it has dropped any.
+pub(crate) fn limit_activities(
+    report: &mut PodConnections,
+    reported: &mut Tally<String, usize>,
+) -> Option<AgentLimit> {
+    let room = ACTIVITIES_MAX - reported.held(&report.namespace);
+    reported.add(report.namespace.clone(), report.by_caller.len().min(room));
+    if report.by_caller.len() <= room {
+        return None;
+    }
+
+    report.by_caller.truncate(room);
+    Some(AgentLimit::DryRunCallers)
 }
 
 /// Returns the number of open connections in a counter, which is negative if its entry is younger
@@ -604,7 +624,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dry_run_can_ignore_the_pools_of_any_number_of_workloads() {
+    fn a_dry_run_can_ignore_the_pools_of_many_workloads() {
         let mut previews = Vec::new();
         let mut all = Vec::new();
         for number in 10..110_u8 {
@@ -621,6 +641,35 @@ mod tests {
 
         report.ignore_callers(|_, name| name == "web");
         assert_eq!((report.open, report.idle_ms), (0, NOW_MS - 109));
+    }
+
+    #[test]
+    fn the_callers_in_a_dry_run_are_limited_for_each_namespace() {
+        let caller = CallerActivity {
+            name: "preview/web".into(),
+            open: 1,
+            idle_ms: 0,
+        };
+        let exceeded = Some(AgentLimit::DryRunCallers);
+        let mut reported = Tally::default();
+
+        for (namespace, count, expected) in [
+            ("shop", ACTIVITIES_MAX - 1, (ACTIVITIES_MAX - 1, None)),
+            ("shop", 2, (1, exceeded)),
+            ("shop", 1, (0, exceeded)),
+            ("shop", 0, (0, None)),
+            ("bank", ACTIVITIES_MAX, (ACTIVITIES_MAX, None)),
+        ] {
+            let mut report = PodConnections {
+                namespace: namespace.into(),
+                by_caller: vec![caller.clone(); count],
+                ..PodConnections::default()
+            };
+
+            let limit = limit_activities(&mut report, &mut reported);
+
+            assert_eq!((report.by_caller.len(), limit), expected, "{namespace}");
+        }
     }
 
     #[test]

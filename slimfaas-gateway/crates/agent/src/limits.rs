@@ -71,6 +71,9 @@ pub(crate) enum AgentLimit {
     /// Members of a group that are connected to one pod.
     #[error("further members that are connected to a pod do not affect the order of stops")]
     Members,
+    /// Callers of one namespace's pods that a dry run tells apart.
+    #[error("further callers count as use, so the namespace's dry run may show too little saving")]
+    DryRunCallers,
     /// Denied callers of one function in a report.
     #[error("further denied callers of a function are counted, but not named")]
     Denials,

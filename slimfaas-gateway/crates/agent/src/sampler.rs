@@ -158,6 +158,7 @@ impl UseSampler {
 
         let booted_at = clock::unix_millis().saturating_sub(millis(kernel::now()));
         let mut threads = Tally::default();
+        let mut activities = Tally::default();
         let mut reports = Vec::new();
         for (pod, cgroup) in reported_pods(observed) {
             let Ok(mut total) = counts.read(cgroup.id) else {
@@ -168,6 +169,9 @@ impl UseSampler {
             report.work = self.measure_work(pod, cgroup, &mut threads, now);
             report.example = self.callers.update_example(cgroup.id, &mut uses, booted_at);
             if let Some(limit) = connections::limit_members(&mut report) {
+                self.record(limit, pod);
+            }
+            if let Some(limit) = connections::limit_activities(&mut report, &mut activities) {
                 self.record(limit, pod);
             }
             reports.push(report);

@@ -7,10 +7,9 @@ use std::time::Duration;
 
 use slimfaas_config::PeerNode;
 use slimfaas_config::fixed_functions::FixedFunction;
-use slimfaas_model::function::{FunctionId, WorkloadKind};
+use slimfaas_model::function::FunctionId;
 use slimfaas_model::net::address::Address;
 use slimfaas_model::net::peer::{NOWHERE, Peer};
-use slimfaas_model::scaling::workload::WorkloadState;
 use slimfaas_model::spec::Dependency;
 use slimfaas_orchestrator::{Orchestrator, OrchestratorFuture, ScaleError, Scaling};
 use slimfaas_platform::net;
@@ -46,16 +45,12 @@ fn report(id: FunctionId, function: FixedFunction, created: i64) -> FunctionRepo
         message: None,
     };
     FunctionReport {
-        id,
-        kind: WorkloadKind::Deployment,
         created,
         spec: Arc::new(function.spec),
         problems: function.problems.into(),
-        image: None,
         replicas_requested: 1,
-        autoscaler: None,
-        workload: WorkloadState::default(),
         pods: vec![pod],
+        ..FunctionReport::deployment(id)
     }
 }
 

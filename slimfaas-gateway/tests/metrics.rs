@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use slimfaas_model::function::{FunctionId, WorkloadKind};
+use slimfaas_model::function::FunctionId;
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_proxy::TrafficStats;
 use slimfaas_registry::{FunctionReport, Registry};
@@ -20,18 +20,7 @@ fn id(number: usize) -> FunctionId {
 fn setup(memory: u64, count: usize, used: usize, statuses: &[u16]) -> (Arc<Registry>, Metrics) {
     let registry = Registry::new("default");
     for number in 0..count {
-        registry.put(FunctionReport {
-            id: id(number),
-            kind: WorkloadKind::Deployment,
-            created: 0,
-            spec: Arc::default(),
-            problems: Arc::default(),
-            image: None,
-            replicas_requested: 0,
-            autoscaler: None,
-            workload: Default::default(),
-            pods: Vec::new(),
-        });
+        registry.put(FunctionReport::deployment(id(number)));
     }
 
     let functions = Arc::clone(&registry);

@@ -52,6 +52,22 @@ pub struct FunctionReport {
 }
 
 impl FunctionReport {
+    /// Describes a Deployment at zero replicas, with the default configuration.
+    pub fn deployment(id: FunctionId) -> Self {
+        Self {
+            id,
+            kind: WorkloadKind::Deployment,
+            created: 0,
+            spec: Arc::default(),
+            problems: Arc::default(),
+            image: None,
+            replicas_requested: 0,
+            autoscaler: None,
+            workload: WorkloadState::default(),
+            pods: Vec::new(),
+        }
+    }
+
     pub(crate) fn host_candidate(&self) -> HostCandidate<'_> {
         HostCandidate {
             created: self.created,

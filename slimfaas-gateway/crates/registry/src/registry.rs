@@ -581,23 +581,14 @@ impl Entries {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use slimfaas_model::function::WorkloadKind;
     use slimfaas_model::spec::FunctionSpec;
 
     use super::*;
 
     fn report(id: FunctionId, replicas_requested: u32) -> FunctionReport {
         FunctionReport {
-            id,
-            kind: WorkloadKind::Deployment,
-            created: 0,
-            spec: Arc::default(),
-            problems: Arc::default(),
-            image: None,
             replicas_requested,
-            autoscaler: None,
-            workload: Default::default(),
-            pods: Vec::new(),
+            ..FunctionReport::deployment(id)
         }
     }
 

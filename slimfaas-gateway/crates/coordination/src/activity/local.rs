@@ -148,27 +148,13 @@ fn is_busy(activity: &FunctionActivity) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
-    use slimfaas_model::function::WorkloadKind;
     use slimfaas_registry::calls::PeerCalls;
     use slimfaas_registry::{FunctionReport, Registry};
 
     use super::*;
 
     fn report(name: &str) -> FunctionReport {
-        FunctionReport {
-            id: FunctionId::new("demo", name),
-            kind: WorkloadKind::Deployment,
-            created: 0,
-            spec: Arc::default(),
-            problems: Arc::default(),
-            image: None,
-            replicas_requested: 0,
-            autoscaler: None,
-            workload: Default::default(),
-            pods: Vec::new(),
-        }
+        FunctionReport::deployment(FunctionId::new("demo", name))
     }
 
     fn names(local: &LocalActivity, since: Option<u64>) -> Vec<String> {

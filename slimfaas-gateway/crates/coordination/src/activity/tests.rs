@@ -3,7 +3,6 @@
 use std::sync::atomic::AtomicU32;
 
 use slimfaas_model::example::{UseExample, UseState};
-use slimfaas_model::function::WorkloadKind;
 use slimfaas_peer::PeerNetworkOptions;
 use slimfaas_peer::key::{KeySource, Keys};
 use slimfaas_peer::stats::PeerCallOutcome;
@@ -54,18 +53,7 @@ impl Member {
 }
 
 fn report(name: &str) -> FunctionReport {
-    FunctionReport {
-        id: FunctionId::new("demo", name),
-        kind: WorkloadKind::Deployment,
-        created: 0,
-        spec: Arc::default(),
-        problems: Arc::default(),
-        image: None,
-        replicas_requested: 0,
-        autoscaler: None,
-        workload: Default::default(),
-        pods: Vec::new(),
-    }
+    FunctionReport::deployment(FunctionId::new("demo", name))
 }
 
 fn bind(name: &str) -> PeerNetwork {

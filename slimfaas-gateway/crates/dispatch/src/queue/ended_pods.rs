@@ -81,7 +81,6 @@ pub(super) fn is_missing(view: &View, id: &FunctionId, instance: u64) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use slimfaas_model::function::WorkloadKind;
     use slimfaas_registry::listing::Listing;
     use slimfaas_registry::pod::{PodInstance, PodState};
     use slimfaas_registry::{FunctionReport, Registry};
@@ -109,15 +108,6 @@ mod tests {
 
         registry.set_listing(Listing::Nothing);
         registry.put(FunctionReport {
-            id,
-            kind: WorkloadKind::Deployment,
-            created: 0,
-            spec: Arc::default(),
-            problems: Arc::default(),
-            image: None,
-            replicas_requested: 0,
-            autoscaler: None,
-            workload: Default::default(),
             pods: vec![Pod {
                 name: "f-0".into(),
                 url: None,
@@ -130,6 +120,7 @@ mod tests {
                 state: PodState::Terminating,
                 message: None,
             }],
+            ..FunctionReport::deployment(id)
         });
         assert!(take_missing().is_empty(), "the list is incomplete");
 

@@ -1057,7 +1057,6 @@ fn decode(
 
 #[cfg(test)]
 mod tests {
-    use slimfaas_model::function::WorkloadKind;
     use slimfaas_model::spec::FunctionSpec;
     use slimfaas_registry::FunctionReport;
     use slimfaas_registry::live::Live;
@@ -1080,16 +1079,8 @@ mod tests {
         fn start(cluster: &BodiesCluster, pods: Vec<Pod>) -> Self {
             let registry = Registry::new("demo");
             registry.put(FunctionReport {
-                id: function("f"),
-                kind: WorkloadKind::Deployment,
-                created: 0,
-                spec: Arc::default(),
-                problems: Arc::default(),
-                image: None,
-                replicas_requested: 0,
-                autoscaler: None,
-                workload: Default::default(),
                 pods,
+                ..FunctionReport::deployment(function("f"))
             });
             let live = Arc::clone(&registry.view().function(&function("f")).unwrap().live);
             let wake = Arc::new(WakeHandle::default());

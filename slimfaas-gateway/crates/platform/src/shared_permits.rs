@@ -1,4 +1,7 @@
 //! A semaphore whose permits are divided among namespaces by the rule of [`Share`].
+//!
+//! A few namespaces whose work hangs can take all permits by that rule. So the first permit of each
+//! is granted even beyond the limit, which no tenant can multiply, since it cannot add namespaces.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -44,7 +47,7 @@ pub struct PermitHolder {
 }
 
 impl PermitHolder {
-    /// Waits until the holder's share admits another permit.
+    /// Waits until the holder has no permit, or its share admits another.
     pub async fn acquire(&self) -> HeldPermit<'_> {
         let _turn = self.turn.acquire().await;
         loop {
@@ -57,11 +60,12 @@ impl PermitHolder {
         }
     }
 
-    /// Takes a permit if the holder's share admits it now, even ahead of its waiters.
+    /// Takes a permit if the holder may have it now, even ahead of its waiters.
     pub fn try_acquire(&self) -> Option<HeldPermit<'_>> {
         let mut used = self.permits.used.lock();
         let all = Share::new(self.permits.limit, *used);
-        if !all.of(self.held.load(Ordering::Relaxed)).admits(1) {
+        let held = self.held.load(Ordering::Relaxed);
+        if held > 0 && !all.of(held).admits(1) {
             return None;
         }
 
@@ -98,20 +102,35 @@ mod tests {
     }
 
     #[test]
+    fn each_holder_gets_one_permit_whatever_the_others_hold() {
+        let permits = SharedPermits::new(90);
+        let holders = [(); 5].map(|()| permits.holder());
+        let mut held = holders.each_ref().map(take_all);
+        assert_eq!(held.each_ref().map(Vec::len), [80, 9, 1, 1, 1]);
+
+        let context = &mut Context::from_waker(Waker::noop());
+        let mut second = pin!(holders[4].acquire());
+        assert!(second.as_mut().poll(context).is_pending());
+
+        held[4].clear();
+        assert!(second.poll(context).is_ready());
+    }
+
+    #[test]
     fn a_released_permit_passes_the_waiters_of_a_holder_that_exceeds_its_share() {
         let permits = SharedPermits::new(90);
-        let holders = [(); 4].map(|()| permits.holder());
+        let holders = [(); 3].map(|()| permits.holder());
         let mut held = holders.each_ref().map(take_all);
-        assert_eq!(held.each_ref().map(Vec::len), [80, 9, 1, 0]);
+        assert_eq!(held.each_ref().map(Vec::len), [80, 9, 1]);
 
         let context = &mut Context::from_waker(Waker::noop());
         let mut large = pin!(holders[0].acquire());
-        let mut newcomer = pin!(holders[3].acquire());
+        let mut small = pin!(holders[2].acquire());
         assert!(large.as_mut().poll(context).is_pending());
-        assert!(newcomer.as_mut().poll(context).is_pending());
+        assert!(small.as_mut().poll(context).is_pending());
 
         held[0].pop();
         assert!(large.poll(context).is_pending());
-        assert!(newcomer.poll(context).is_ready());
+        assert!(small.poll(context).is_ready());
     }
 }

@@ -666,7 +666,8 @@ const OPTIONS: &[EnvOption] = &[
         names: &["SlimFaas__Events__Deliveries"],
         default: "1024",
         doc: "Concurrent deliveries of events, at most 16 to one replica; others wait. Each may \
-              need a file descriptor and 128 KiB.",
+              need a file descriptor and 128 KiB. A namespace can always have one, even beyond \
+              this limit.",
         value: Integer(1..=100_000, |draft, n| {
             draft.config.events.deliveries = narrow(n)
         }),

@@ -1,7 +1,7 @@
 //! Limits concurrent event deliveries per replica, so that a replica that hangs delays only its own
-//! deliveries.
+//! deliveries, and notices that it hangs.
 
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use tokio::sync::futures::Notified;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit};
@@ -21,6 +21,10 @@ pub struct DeliveryLimiter {
     freed: Notify,
     /// Tasks that wait for `freed`; mostly none.
     awaiting: AtomicU32,
+    /// Changes with each response to an event.
+    response_mark: AtomicU64,
+    /// The latest `response_mark` at which an attempt began that has timed out.
+    timeout_mark: AtomicU64,
 }
 
 impl Default for DeliveryLimiter {
@@ -29,6 +33,8 @@ impl Default for DeliveryLimiter {
             permits: Semaphore::new(CONCURRENCY_MAX),
             freed: Notify::new(),
             awaiting: AtomicU32::new(0),
+            response_mark: AtomicU64::new(1),
+            timeout_mark: AtomicU64::new(0),
         }
     }
 }
@@ -38,6 +44,27 @@ impl DeliveryLimiter {
     pub async fn acquire(&self) -> SemaphorePermit<'_> {
         let permit = self.permits.acquire().await;
         permit.expect("the semaphore is never closed")
+    }
+
+    /// Returns the value that [`Self::record_timeout`] needs for an attempt that begins now.
+    pub fn response_mark(&self) -> u64 {
+        self.response_mark.load(Ordering::Relaxed)
+    }
+
+    /// Records that the replica has answered an event, with any status.
+    pub fn record_response(&self) {
+        self.response_mark.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Records the timeout of an attempt that began at this [`Self::response_mark`].
+    pub fn record_timeout(&self, mark: u64) {
+        self.timeout_mark.fetch_max(mark, Ordering::Relaxed);
+    }
+
+    /// Returns whether the replica has answered no event since the start of an attempt that has
+    /// timed out. One that is slow, or hangs only for some events, still answers.
+    pub fn is_hanging(&self) -> bool {
+        self.timeout_mark.load(Ordering::Relaxed) == self.response_mark()
     }
 
     /// Notifies waiting deliveries that a slot of the replica was released.
@@ -97,6 +124,24 @@ mod tests {
         held.pop();
         let _permit = first.await;
         assert!(second.as_mut().now_or_never().is_none());
+    }
+
+    #[test]
+    fn a_replica_hangs_only_while_it_has_been_silent_for_a_whole_timeout() {
+        let deliveries = DeliveryLimiter::default();
+        assert!(!deliveries.is_hanging());
+
+        let before_response = deliveries.response_mark();
+        deliveries.record_response();
+        deliveries.record_timeout(before_response);
+        assert!(!deliveries.is_hanging());
+
+        deliveries.record_timeout(deliveries.response_mark());
+        deliveries.record_timeout(before_response);
+        assert!(deliveries.is_hanging());
+
+        deliveries.record_response();
+        assert!(!deliveries.is_hanging());
     }
 
     #[tokio::test]

@@ -1,13 +1,16 @@
 //! Each limit of events at its value, and one past it.
 
 use anyhow::Result;
+use serde_json::json;
 use slimfaas_tests::process::Scratch;
 use slimfaas_tests::wait::eventually;
 
 use super::super::backend::{Backend, ok};
 use super::super::client::{self, Connection};
 use super::super::gateway::{Fixed, Gateway};
-use super::{CLOUD_EVENT, LIMIT, counted, gateway, publish, subscriber};
+use super::{
+    CLOUD_EVENT, LIMIT, annotations, counted, deliveries, gateway, outcomes, publish, subscriber,
+};
 
 /// Events of one publisher that a subscriber may be behind: eight ninths of its 272.
 const PUBLISHER_SHARE: u64 = 242;
@@ -183,6 +186,33 @@ fn limits_deliveries_per_replica() -> Result<()> {
         ),
         (PUBLISHER_SHARE + 1, PUBLISHER_SHARE)
     );
+    Ok(())
+}
+
+#[test]
+fn events_skip_a_hanging_subscriber_whose_backlog_is_full() -> Result<()> {
+    let (hanging, _latch) = Backend::blocked()?;
+    let other = Backend::start(|_| ok("done"))?;
+    // The events stay in the backlog while they wait for their retry.
+    let policy = json!({"HttpTimeout": 1, "TimeoutRetries": [3600]});
+    let gateway = gateway(hanging.address, &annotations("reload,own", &policy))
+        .function("g", format!("http://{}", other.address), &subscriber())
+        .start()?;
+    for _ in 0..PUBLISHER_SHARE {
+        assert_eq!(publish_async(&gateway, b"x")?, 202);
+    }
+
+    eventually("the first timeout ends the rejections", LIMIT, || {
+        Ok((publish_async(&gateway, b"x")? == 202).then_some(()))
+    })?;
+    let reports = deliveries(&gateway, "/publish-event/reload", "", b"x")?;
+    assert_eq!(outcomes(&reports), ["timed-out", "delivered"]);
+    assert_eq!(reports[0]["Attempts"], 0);
+    assert_eq!(reports[0]["Transient"], true);
+
+    // An event that no other subscriber would get stays with its publisher.
+    let rejected = publish(&gateway, "/publish-event/own", "", b"x")?;
+    assert_eq!(rejected.status, 429);
     Ok(())
 }
 

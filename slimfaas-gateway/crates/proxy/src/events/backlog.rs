@@ -2,6 +2,9 @@
 //! subscribers have room, so that none is dropped later for lack of it. A subscriber that hangs
 //! leaves the shared budgets to other events, and its largest publisher leaves room for the others,
 //! both in its backlog and among the concurrent deliveries to each replica.
+//!
+//! A replica that hangs would keep its subscriber's backlog full, and so stop all others. Further
+//! events then enter a second backlog, [`BacklogOwner::Overflow`], and skip that replica.
 
 use std::cell::Cell;
 use std::collections::HashMap;
@@ -102,6 +105,9 @@ pub(super) enum BacklogOwner {
     /// The origin of an external address.
     #[strum(to_string = "{0}")]
     External(Arc<str>),
+    /// The replicas of a subscriber that do not hang, while its own backlog is full.
+    #[strum(to_string = "{0}")]
+    Overflow(Box<BacklogOwner>),
 }
 
 #[derive(Default)]
@@ -178,12 +184,28 @@ impl EventBacklogs {
     }
 
     pub(super) fn of(&self, function: &FunctionId) -> EventUsage {
-        let owner = BacklogOwner::Function(function.clone());
+        self.usage(&BacklogOwner::Function(function.clone()))
+    }
+
+    pub(super) fn usage(&self, owner: &BacklogOwner) -> EventUsage {
         let all = self.0.lock();
         all.by_subscriber
-            .get(&owner)
+            .get(owner)
             .map(|backlog| backlog.usage)
             .unwrap_or_default()
+    }
+
+    /// Returns whether [`Self::admit`] would find room in the backlog of `owner`.
+    pub(super) fn has_room(
+        &self,
+        owner: &BacklogOwner,
+        publisher: Payer,
+        free: EventUsage,
+    ) -> bool {
+        let all = self.0.lock();
+        let free = free.room_of(all.by_tenant.held(&publisher.tenant));
+        let backlog = all.by_subscriber.get(owner);
+        backlog.is_none_or(|backlog| backlog.has_room(publisher, free))
     }
 
     /// Adds an event of `kib` to the backlogs of all `subscribers`, and returns each with its entry.

@@ -20,7 +20,7 @@ use slimfaas_telemetry::trace::TraceContext;
 use slimfaas_telemetry::tracer::{AttemptResult, Message};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
-use super::backlog::PendingEvent;
+use super::backlog::{BacklogOwner, PendingEvent};
 use super::limits::Events;
 use super::report::DeliveryRecord;
 use super::spool::Payload;
@@ -353,7 +353,8 @@ impl EndpointDelivery<'_> {
         loop {
             let (failure, retry_after) = match self.counted_attempt(report).await {
                 EventAttempt::Final(outcome) => {
-                    report.is_transient = outcome == DeliveryOutcome::Gone;
+                    report.is_transient =
+                        matches!(outcome, DeliveryOutcome::Gone | DeliveryOutcome::TimedOut);
                     return reported_outcome(last_failure, outcome);
                 }
                 EventAttempt::Failed(failure) => {
@@ -422,6 +423,10 @@ impl EndpointDelivery<'_> {
     /// namespace, and a slot. These waits have no timeout, since the event was accepted, but
     /// they end if the replica leaves.
     async fn attempt(&self, number: u32) -> EventAttempt {
+        if self.skips_replica() {
+            return EventAttempt::Final(DeliveryOutcome::TimedOut);
+        }
+
         let acquire_permits = async {
             let publisher_permit = self
                 .pending
@@ -436,6 +441,10 @@ impl EndpointDelivery<'_> {
             permits = acquire_permits => permits,
             () = self.replica_left() => return EventAttempt::Final(DeliveryOutcome::Gone),
         };
+        // The attempt that has released its permits may have timed out.
+        if self.skips_replica() {
+            return EventAttempt::Final(DeliveryOutcome::TimedOut);
+        }
 
         let _slot = match self.receiver.function() {
             None => None,
@@ -445,6 +454,12 @@ impl EndpointDelivery<'_> {
             },
         };
         self.authorize_and_send(number).await
+    }
+
+    /// Returns whether the endpoint hangs, and the event was admitted only for the others.
+    fn skips_replica(&self) -> bool {
+        matches!(self.pending.owner, BacklogOwner::Overflow(_))
+            && self.endpoint.deliveries.is_hanging()
     }
 
     /// Sends the event if the subscriber's current rules allow it.
@@ -521,9 +536,17 @@ impl EndpointDelivery<'_> {
             &mut outbound,
         );
         let timeout = self.policy.http_timeout;
+        let deliveries = &self.endpoint.deliveries;
+        let mark = deliveries.response_mark();
         // Subscribers' response bodies are discarded, so there is no sink.
         let sent = exchange::send(pool, authorized, endpoint, &outbound, timeout, None).await;
+
         let attempt = EventAttempt::of(sent);
+        match &attempt {
+            EventAttempt::Response(_) => deliveries.record_response(),
+            EventAttempt::Failed(DeliveryOutcome::TimedOut) => deliveries.record_timeout(mark),
+            EventAttempt::Failed(_) | EventAttempt::Final(_) => {}
+        }
 
         trace::end_delivery(gateway, trace, Some(attempt.span_result()));
         if let Some(function) = function {

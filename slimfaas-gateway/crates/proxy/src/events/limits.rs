@@ -12,6 +12,7 @@ use slimfaas_model::share::largest_share;
 use slimfaas_model::stats::BudgetState;
 use slimfaas_platform::metrics::Instruments;
 use slimfaas_platform::resources::ProcessBudget;
+use slimfaas_registry::view::Function;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::backlog::{BACKLOG_FULL, BacklogOwner, EventBacklogs, EventUsage, PendingEvent};
@@ -170,7 +171,8 @@ impl Events {
     ///
     /// # Errors
     ///
-    /// Rejects the event if one subscriber has no room for it.
+    /// Rejects the event if one subscriber has no room for it, unless it can skip a replica of that
+    /// subscriber that hangs.
     pub(super) fn admit(
         &self,
         connection: &Connection,
@@ -178,31 +180,64 @@ impl Events {
         subscribers: &Subscribers,
         kib: usize,
     ) -> Result<Vec<(Vec<DeliveryTarget>, PendingEvent)>, Rejection> {
-        let mut owners = Vec::new();
-        for subscriber in &subscribers.functions {
-            // Publishers may wait for the backlog, so it uses the function's share of connections.
-            let function = subscriber.function();
-            let backlog = self.backlogs.of(&function.id);
-            if !backlog.keeps_up() && !connection.admits_event(function, backlog.events) {
-                return Err(BACKLOG_FULL);
-            }
-
-            client = client.calling(&function.id.namespace);
-            let targets = DeliveryTarget::all_of(subscriber.clone());
-            owners.push((BacklogOwner::Function(function.id.clone()), targets));
-        }
-        for (authorized, endpoint) in &subscribers.external {
-            let targets = vec![DeliveryTarget::External(*authorized, Arc::clone(endpoint))];
-            owners.push((BacklogOwner::External(Arc::clone(&endpoint.pod)), targets));
-        }
-
         // The event has its permit and its memory already.
         let free = EventUsage {
             events: self.event_permits.available_permits() + 1,
             kib: self.memory.available_permits() + kib,
         };
+
+        let mut owners = Vec::new();
+        for subscriber in &subscribers.functions {
+            let function = subscriber.function();
+            client = client.calling(&function.id.namespace);
+            let targets = DeliveryTarget::all_of(subscriber.clone());
+
+            let mut owner = BacklogOwner::Function(function.id.clone());
+            if may_skip_some(&targets, subscribers) {
+                let has_room = self.backlogs.has_room(&owner, client, free)
+                    && self.has_connections(connection, function, &owner);
+                if !has_room {
+                    owner = BacklogOwner::Overflow(Box::new(owner));
+                }
+            }
+
+            if !self.has_connections(connection, function, &owner) {
+                return Err(BACKLOG_FULL);
+            }
+            owners.push((owner, targets));
+        }
+
+        for (authorized, endpoint) in &subscribers.external {
+            let targets = vec![DeliveryTarget::External(*authorized, Arc::clone(endpoint))];
+
+            let mut owner = BacklogOwner::External(Arc::clone(&endpoint.pod));
+            if may_skip_some(&targets, subscribers) && !self.backlogs.has_room(&owner, client, free)
+            {
+                owner = BacklogOwner::Overflow(Box::new(owner));
+            }
+            owners.push((owner, targets));
+        }
+
         self.backlogs.admit(client, owners, kib, free)
     }
+
+    /// Returns whether a backlog is within its function's share of connections, which it uses because
+    /// publishers may wait for it.
+    fn has_connections(
+        &self,
+        connection: &Connection,
+        function: &Function,
+        owner: &BacklogOwner,
+    ) -> bool {
+        let backlog = self.backlogs.usage(owner);
+        backlog.keeps_up() || connection.admits_event(function, backlog.events)
+    }
+}
+
+/// Returns whether some of `targets` hang, and the event has another receiver. Without one, a
+/// rejection harms no subscriber, and leaves the event with its publisher.
+fn may_skip_some(targets: &[DeliveryTarget], subscribers: &Subscribers) -> bool {
+    targets.iter().any(DeliveryTarget::is_hanging) && !subscribers.are_all_hanging()
 }
 
 /// Lowers the configured limits to what requests and the volume allow.

@@ -72,6 +72,15 @@ impl DeliveryTarget {
         }
         targets
     }
+
+    pub(super) fn is_hanging(&self) -> bool {
+        match self {
+            Self::Replica(_, endpoint) | Self::External(_, endpoint) => {
+                endpoint.deliveries.is_hanging()
+            }
+            Self::Asleep(_) => false,
+        }
+    }
 }
 
 /// The authorized receivers of one event.
@@ -162,6 +171,15 @@ impl Subscribers {
         })
     }
 
+    /// Returns whether the event could only go to replicas and addresses that hang.
+    pub(super) fn are_all_hanging(&self) -> bool {
+        let mut functions = self.functions.iter();
+        let mut external = self.external.iter();
+        self.stored.is_empty()
+            && functions.all(|subscriber| has_only_hanging_replicas(subscriber.function()))
+            && external.all(|(_, endpoint)| endpoint.deliveries.is_hanging())
+    }
+
     /// Returns the number of broadcast deliveries. A sleeping function counts as one.
     pub(super) fn deliveries(&self) -> usize {
         let replicas: usize = self
@@ -171,4 +189,9 @@ impl Subscribers {
             .sum();
         replicas + self.external.len()
     }
+}
+
+fn has_only_hanging_replicas(function: &Function) -> bool {
+    let mut endpoints = function.endpoints.iter();
+    function.is_serving && endpoints.all(|endpoint| endpoint.deliveries.is_hanging())
 }

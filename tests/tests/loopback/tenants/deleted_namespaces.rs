@@ -51,7 +51,7 @@ impl Installation {
     }
 
     /// Deletes a namespace with its function, and waits until its queue is gone. Deletions are
-    /// handled in order, so the gateway has then passed all earlier ones.
+    /// first tried in order, so the gateway has then passed all earlier ones.
     fn delete_and_wait(&self, name: &str) -> Result<()> {
         let id = format!("orders.{name}");
         self.api.delete("deployments", &id);

@@ -6,6 +6,7 @@
 //! work, so none needs to take it over from another.
 
 use std::io;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +16,7 @@ use slimfaas_model::id::RequestId;
 use slimfaas_orchestrator::{DeletedNamespace, Orchestrator};
 use slimfaas_platform::{clock, drain};
 use slimfaas_store::state::jobs::command::JobCommand;
+use slimfaas_store::state::jobs::plan::JobsView;
 use slimfaas_store::state::queue::command::Command;
 use slimfaas_store::{Store, StoreError};
 use tokio::sync::broadcast::{self, error::RecvError};
@@ -44,60 +46,107 @@ enum PurgeError {
 pub async fn run(
     store: Store,
     orchestrator: Arc<dyn Orchestrator>,
-    mut deletions: broadcast::Receiver<DeletedNamespace>,
+    deletions: broadcast::Receiver<DeletedNamespace>,
     mut end: drain::Watch,
 ) {
-    let purge_all = async {
-        loop {
-            match deletions.recv().await {
-                Ok(deleted) => purge_with_retries(&store, &*orchestrator, &deleted).await,
-                Err(RecvError::Lagged(namespaces)) => tracing::error!(
-                    namespaces,
-                    "too many namespaces deleted at once; their calls and runs stay stored"
-                ),
-                Err(RecvError::Closed) => std::future::pending().await,
-            }
-        }
-    };
-
     tokio::select! {
         biased;
         () = end.signaled() => {}
-        () = purge_all => {}
+        () = purge_all(&store, &*orchestrator, deletions) => {}
     }
 }
 
-async fn purge_with_retries(
+/// Purges namespaces in rounds, so that one that keeps failing delays no other. Never returns.
+async fn purge_all(
     store: &Store,
     orchestrator: &dyn Orchestrator,
-    deleted: &DeletedNamespace,
+    mut deletions: broadcast::Receiver<DeletedNamespace>,
 ) {
-    let namespace = &deleted.name;
-    while clock::now() < deleted.seen_at + GIVE_UP_AFTER {
-        match purge(store, orchestrator, deleted).await {
-            Ok(()) => return,
-            Err(error) => tracing::debug!(%namespace, %error, "failed to purge queues; will retry"),
+    let mut pending = Vec::new();
+    loop {
+        if pending.is_empty() {
+            pending.push(next_deletion(&mut deletions).await);
         }
-        tokio::time::sleep(RETRY_INTERVAL).await;
+
+        // The channel drops deletions that wait for too long, so it is read during the round too.
+        let mut round = pin!(purge_round(
+            store,
+            orchestrator,
+            std::mem::take(&mut pending)
+        ));
+        let failed = loop {
+            tokio::select! {
+                biased;
+                deleted = next_deletion(&mut deletions) => pending.push(deleted),
+                failed = &mut round => break failed,
+            }
+        };
+        pending.extend(failed);
+    }
+}
+
+async fn next_deletion(deletions: &mut broadcast::Receiver<DeletedNamespace>) -> DeletedNamespace {
+    loop {
+        match deletions.recv().await {
+            Ok(deleted) => return deleted,
+            Err(RecvError::Lagged(namespaces)) => tracing::error!(
+                namespaces,
+                "too many namespaces deleted at once; their calls and runs stay stored"
+            ),
+            Err(RecvError::Closed) => std::future::pending().await,
+        }
+    }
+}
+
+/// Tries each namespace once. Returns those that have failed, when their retry is due.
+async fn purge_round(
+    store: &Store,
+    orchestrator: &dyn Orchestrator,
+    namespaces: Vec<DeletedNamespace>,
+) -> Vec<DeletedNamespace> {
+    // A namespace that is not served may have work from earlier, which only the store knows.
+    let jobs = read_jobs(store).await;
+
+    let mut failed = Vec::new();
+    for deleted in namespaces {
+        let namespace = &deleted.name;
+        if clock::now() >= deleted.seen_at + GIVE_UP_AFTER {
+            tracing::error!(
+                %namespace,
+                "failed to purge the queues of a deleted namespace; a new one of that name would \
+                 receive its calls and runs"
+            );
+            continue;
+        }
+
+        let result = match &jobs {
+            Ok(jobs) => purge(store, orchestrator, &deleted, jobs).await,
+            Err(error) => Err(PurgeError::Store(error.clone())),
+        };
+        if let Err(error) = result {
+            tracing::debug!(%namespace, %error, "failed to purge queues; will retry");
+            failed.push(deleted);
+        }
     }
 
-    tracing::error!(
-        %namespace,
-        "failed to purge the queues of a deleted namespace; a new one of that name would receive \
-         its calls and runs"
-    );
+    if !failed.is_empty() {
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+    failed
+}
+
+async fn read_jobs(store: &Store) -> Result<JobsView, StoreError> {
+    store.catch_up(STORE_TIMEOUT).await?;
+    store.read_async(Store::jobs).await
 }
 
 async fn purge(
     store: &Store,
     orchestrator: &dyn Orchestrator,
     deleted: &DeletedNamespace,
+    jobs: &JobsView,
 ) -> Result<(), PurgeError> {
-    store.catch_up(STORE_TIMEOUT).await?;
-    purge_jobs(store, orchestrator, deleted).await?;
-
-    // Deleting a run queues its callback, and a follower may get the reply before it has that entry.
-    store.catch_up(STORE_TIMEOUT).await?;
+    purge_jobs(store, orchestrator, deleted, jobs).await?;
     purge_queues(store, orchestrator, deleted).await
 }
 
@@ -106,15 +155,15 @@ async fn purge_jobs(
     store: &Store,
     orchestrator: &dyn Orchestrator,
     deleted: &DeletedNamespace,
+    jobs: &JobsView,
 ) -> Result<(), PurgeError> {
-    let jobs = store.read_async(Store::jobs).await?;
     let mut commands = Vec::new();
-    for (id, schedule) in jobs.schedules {
+    for (&id, schedule) in &jobs.schedules {
         if schedule.job.namespace == deleted.name && schedule.is_requested() {
             commands.push(JobCommand::Unschedule { id });
         }
     }
-    for (id, run) in jobs.runs {
+    for (&id, run) in &jobs.runs {
         if run.job.namespace == deleted.name {
             commands.push(JobCommand::Delete { id });
         }
@@ -143,6 +192,9 @@ async fn purge_jobs(
         count,
         "deleted the runs and schedules of a deleted namespace"
     );
+
+    // Deleting a run queues its callback, and a follower may get the reply before it has that entry.
+    store.catch_up(STORE_TIMEOUT).await?;
     Ok(())
 }
 
@@ -225,4 +277,82 @@ async fn reset_queue(store: &Store, function: &FunctionId) -> Result<(), StoreEr
     };
     store.propose(resume, STORE_TIMEOUT).await?;
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use slimfaas_model::spec::Dependency;
+    use slimfaas_orchestrator::{OrchestratorFuture, ScaleError, Scaling};
+    use slimfaas_store::test_util::cluster::{StoreCluster, WAIT, enqueue};
+
+    use super::*;
+
+    /// Has no namespaces, and fails to read the one named `unreadable`.
+    struct FaultyOrchestrator;
+
+    impl Orchestrator for FaultyOrchestrator {
+        fn scale<'a>(&'a self, _: &'a Scaling) -> OrchestratorFuture<'a, Result<(), ScaleError>> {
+            Box::pin(std::future::ready(Ok(())))
+        }
+
+        fn dependency_ready(&self, _: &FunctionId, _: &Dependency) -> Option<bool> {
+            None
+        }
+
+        fn namespace_exists<'a>(
+            &'a self,
+            name: &'a str,
+        ) -> OrchestratorFuture<'a, io::Result<bool>> {
+            let result = match name {
+                "unreadable" => Err(io::Error::other("the API server has failed")),
+                _ => Ok(false),
+            };
+            Box::pin(std::future::ready(result))
+        }
+    }
+
+    async fn store_call(store: &Store, number: u64, namespace: &str) {
+        let mut command = enqueue(number, "f");
+        if let Command::Enqueue(call) = &mut command {
+            call.function = FunctionId::new(namespace, "f");
+        }
+        store.propose(command, WAIT).await.unwrap();
+    }
+
+    fn stored_calls(store: &Store, namespace: &str) -> u64 {
+        let queue = store.queue(&FunctionId::new(namespace, "f"));
+        queue.map_or(0, |queue| queue.ready)
+    }
+
+    fn deleted_now(name: &str) -> DeletedNamespace {
+        DeletedNamespace {
+            name: name.into(),
+            seen_at: clock::now(),
+        }
+    }
+
+    #[tokio::test]
+    async fn a_namespace_that_keeps_failing_delays_no_other() {
+        let cluster = StoreCluster::of(&["a"]).await;
+        let store = cluster.store("a");
+        let (sender, deletions) = broadcast::channel(2);
+        for (number, namespace) in [(1, "unreadable"), (2, "shop")] {
+            store_call(&store, number, namespace).await;
+            assert_eq!(stored_calls(&store, namespace), 1);
+            sender.send(deleted_now(namespace)).unwrap();
+        }
+
+        let purged = async {
+            while stored_calls(&store, "shop") > 0 {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = purge_all(&store, &FaultyOrchestrator, deletions) => unreachable!("it never returns"),
+            result = tokio::time::timeout(WAIT, purged) => result.unwrap(),
+        }
+
+        assert_eq!(stored_calls(&store, "unreadable"), 1);
+    }
 }

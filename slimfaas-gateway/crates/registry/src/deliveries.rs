@@ -21,6 +21,8 @@ pub struct DeliveryLimiter {
     freed: Notify,
     /// Tasks that wait for `freed`; mostly none.
     awaiting: AtomicU32,
+    /// Unfinished deliveries of the events that cannot skip this replica.
+    backlog: AtomicU32,
     /// Changes with each response to an event.
     response_mark: AtomicU64,
     /// The latest `response_mark` at which an attempt began that has timed out.
@@ -33,6 +35,7 @@ impl Default for DeliveryLimiter {
             permits: Semaphore::new(CONCURRENCY_MAX),
             freed: Notify::new(),
             awaiting: AtomicU32::new(0),
+            backlog: AtomicU32::new(0),
             response_mark: AtomicU64::new(1),
             timeout_mark: AtomicU64::new(0),
         }
@@ -44,6 +47,11 @@ impl DeliveryLimiter {
     pub async fn acquire(&self) -> SemaphorePermit<'_> {
         let permit = self.permits.acquire().await;
         permit.expect("the semaphore is never closed")
+    }
+
+    /// Counts the delivery of an event that cannot skip this replica, including its retries.
+    pub fn enter_backlog(&self) -> WaitGuard<'_> {
+        WaitGuard::add(&self.backlog)
     }
 
     /// Returns the value that [`Self::record_timeout`] needs for an attempt that begins now.
@@ -63,8 +71,11 @@ impl DeliveryLimiter {
 
     /// Returns whether the replica has answered no event since the start of an attempt that has
     /// timed out. One that is slow, or hangs only for some events, still answers.
+    ///
+    /// A replica without a backlog never hangs, since no later attempt would show its recovery.
     pub fn is_hanging(&self) -> bool {
-        self.timeout_mark.load(Ordering::Relaxed) == self.response_mark()
+        let is_silent = self.timeout_mark.load(Ordering::Relaxed) == self.response_mark();
+        is_silent && self.backlog.load(Ordering::Relaxed) > 0
     }
 
     /// Notifies waiting deliveries that a slot of the replica was released.
@@ -129,6 +140,7 @@ mod tests {
     #[test]
     fn a_replica_hangs_only_while_it_has_been_silent_for_a_whole_timeout() {
         let deliveries = DeliveryLimiter::default();
+        let _unfinished = deliveries.enter_backlog();
         assert!(!deliveries.is_hanging());
 
         let before_response = deliveries.response_mark();
@@ -141,6 +153,17 @@ mod tests {
         assert!(deliveries.is_hanging());
 
         deliveries.record_response();
+        assert!(!deliveries.is_hanging());
+    }
+
+    #[test]
+    fn a_replica_stops_hanging_when_no_delivery_is_left_to_show_its_recovery() {
+        let deliveries = DeliveryLimiter::default();
+        let unfinished = deliveries.enter_backlog();
+        deliveries.record_timeout(deliveries.response_mark());
+        assert!(deliveries.is_hanging());
+
+        drop(unfinished);
         assert!(!deliveries.is_hanging());
     }
 

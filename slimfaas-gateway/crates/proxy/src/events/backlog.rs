@@ -312,6 +312,11 @@ pub(super) struct PendingEvent {
 }
 
 impl PendingEvent {
+    /// Returns whether the event was admitted only for the replicas that do not hang.
+    pub(super) fn may_skip_replicas(&self) -> bool {
+        matches!(self.owner, BacklogOwner::Overflow(_))
+    }
+
     /// Returns the permits for the attempts of the event's namespace.
     pub(super) fn tenant_attempts(&self) -> &PermitHolder {
         &self.event.attempts

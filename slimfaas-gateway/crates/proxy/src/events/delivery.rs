@@ -20,7 +20,7 @@ use slimfaas_telemetry::trace::TraceContext;
 use slimfaas_telemetry::tracer::{AttemptResult, Message};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
-use super::backlog::{BacklogOwner, PendingEvent};
+use super::backlog::PendingEvent;
 use super::limits::Events;
 use super::report::DeliveryRecord;
 use super::spool::Payload;
@@ -348,6 +348,12 @@ struct EndpointDelivery<'a> {
 impl EndpointDelivery<'_> {
     /// Sends the event until it is delivered, fails permanently, or the policy has no retry left.
     async fn send_with_retries(&self, report: &mut DeliveryRecord) -> DeliveryOutcome {
+        let _in_backlog = if self.pending.may_skip_replicas() {
+            None
+        } else {
+            Some(self.endpoint.deliveries.enter_backlog())
+        };
+
         let mut delays = self.policy.retry_delays.iter();
         let mut last_failure = None;
         loop {
@@ -456,10 +462,8 @@ impl EndpointDelivery<'_> {
         self.authorize_and_send(number).await
     }
 
-    /// Returns whether the endpoint hangs, and the event was admitted only for the others.
     fn skips_replica(&self) -> bool {
-        matches!(self.pending.owner, BacklogOwner::Overflow(_))
-            && self.endpoint.deliveries.is_hanging()
+        self.pending.may_skip_replicas() && self.endpoint.deliveries.is_hanging()
     }
 
     /// Sends the event if the subscriber's current rules allow it.

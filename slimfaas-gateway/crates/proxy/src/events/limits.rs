@@ -12,7 +12,6 @@ use slimfaas_model::share::largest_share;
 use slimfaas_model::stats::BudgetState;
 use slimfaas_platform::metrics::Instruments;
 use slimfaas_platform::resources::ProcessBudget;
-use slimfaas_registry::view::Function;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::backlog::{BACKLOG_FULL, BacklogOwner, EventBacklogs, EventUsage, PendingEvent};
@@ -188,56 +187,57 @@ impl Events {
 
         let mut owners = Vec::new();
         for subscriber in &subscribers.functions {
-            let function = subscriber.function();
-            client = client.calling(&function.id.namespace);
+            let id = &subscriber.function().id;
+            client = client.calling(&id.namespace);
             let targets = DeliveryTarget::all_of(subscriber.clone());
+            owners.push((BacklogOwner::Function(id.clone()), targets));
+        }
+        for (authorized, endpoint) in &subscribers.external {
+            let targets = vec![DeliveryTarget::External(*authorized, Arc::clone(endpoint))];
+            owners.push((BacklogOwner::External(Arc::clone(&endpoint.pod)), targets));
+        }
 
-            let mut owner = BacklogOwner::Function(function.id.clone());
-            if may_skip_some(&targets, subscribers) {
-                let has_room = self.backlogs.has_room(&owner, client, free)
-                    && self.has_connections(connection, function, &owner);
+        // Without a receiver, a rejection harms no subscriber, and leaves the event with its publisher.
+        let has_receiver = !subscribers.stored.is_empty()
+            || owners
+                .iter()
+                .flat_map(|(_, targets)| targets)
+                .any(DeliveryTarget::can_receive);
+
+        for (owner, targets) in &mut owners {
+            if has_receiver && targets.iter().any(DeliveryTarget::is_hanging) {
+                let has_room = self.backlogs.has_room(owner, client, free)
+                    && self.has_connections(connection, owner, targets);
                 if !has_room {
-                    owner = BacklogOwner::Overflow(Box::new(owner));
+                    *owner = BacklogOwner::Overflow(Box::new(owner.clone()));
                 }
             }
 
-            if !self.has_connections(connection, function, &owner) {
+            if !self.has_connections(connection, owner, targets) {
                 return Err(BACKLOG_FULL);
             }
-            owners.push((owner, targets));
-        }
-
-        for (authorized, endpoint) in &subscribers.external {
-            let targets = vec![DeliveryTarget::External(*authorized, Arc::clone(endpoint))];
-
-            let mut owner = BacklogOwner::External(Arc::clone(&endpoint.pod));
-            if may_skip_some(&targets, subscribers) && !self.backlogs.has_room(&owner, client, free)
-            {
-                owner = BacklogOwner::Overflow(Box::new(owner));
-            }
-            owners.push((owner, targets));
         }
 
         self.backlogs.admit(client, owners, kib, free)
     }
 
     /// Returns whether a backlog is within its function's share of connections, which it uses because
-    /// publishers may wait for it.
+    /// publishers may wait for it. An external address has no share.
     fn has_connections(
         &self,
         connection: &Connection,
-        function: &Function,
         owner: &BacklogOwner,
+        targets: &[DeliveryTarget],
     ) -> bool {
-        let backlog = self.backlogs.usage(owner);
-        backlog.keeps_up() || connection.admits_event(function, backlog.events)
-    }
-}
+        let Some(DeliveryTarget::Replica(subscriber, _) | DeliveryTarget::Asleep(subscriber)) =
+            targets.first()
+        else {
+            return true;
+        };
 
-/// Returns whether some of `targets` hang, and the event has another receiver. Without one, a
-/// rejection harms no subscriber, and leaves the event with its publisher.
-fn may_skip_some(targets: &[DeliveryTarget], subscribers: &Subscribers) -> bool {
-    targets.iter().any(DeliveryTarget::is_hanging) && !subscribers.are_all_hanging()
+        let backlog = self.backlogs.usage(owner);
+        backlog.keeps_up() || connection.admits_event(subscriber.function(), backlog.events)
+    }
 }
 
 /// Lowers the configured limits to what requests and the volume allow.

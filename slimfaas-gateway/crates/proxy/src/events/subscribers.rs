@@ -81,6 +81,17 @@ impl DeliveryTarget {
             Self::Asleep(_) => false,
         }
     }
+
+    /// Returns whether an event may arrive at this target, now or after a wake.
+    pub(super) fn can_receive(&self) -> bool {
+        match self {
+            Self::Replica(..) | Self::External(..) => !self.is_hanging(),
+            Self::Asleep(subscriber) => {
+                let function = subscriber.function();
+                function.spec.wake_on_event || !function.endpoints.is_empty()
+            }
+        }
+    }
 }
 
 /// The authorized receivers of one event.
@@ -171,15 +182,6 @@ impl Subscribers {
         })
     }
 
-    /// Returns whether the event could only go to replicas and addresses that hang.
-    pub(super) fn are_all_hanging(&self) -> bool {
-        let mut functions = self.functions.iter();
-        let mut external = self.external.iter();
-        self.stored.is_empty()
-            && functions.all(|subscriber| has_only_hanging_replicas(subscriber.function()))
-            && external.all(|(_, endpoint)| endpoint.deliveries.is_hanging())
-    }
-
     /// Returns the number of broadcast deliveries. A sleeping function counts as one.
     pub(super) fn deliveries(&self) -> usize {
         let replicas: usize = self
@@ -191,7 +193,43 @@ impl Subscribers {
     }
 }
 
-fn has_only_hanging_replicas(function: &Function) -> bool {
-    let mut endpoints = function.endpoints.iter();
-    function.is_serving && endpoints.all(|endpoint| endpoint.deliveries.is_hanging())
+#[cfg(test)]
+mod tests {
+    use slimfaas_model::access::visibility::EventSubscription;
+    use slimfaas_model::function::FunctionId;
+    use slimfaas_model::spec::FunctionSpec;
+    use slimfaas_registry::{FunctionReport, Registry};
+
+    use super::*;
+
+    #[test]
+    fn a_sleeping_subscriber_is_a_receiver_only_if_events_wake_it() {
+        for wake_on_event in [false, true] {
+            let subscription = EventSubscription {
+                event: "reload".to_owned(),
+                visibility: Visibility::Public,
+                mode: SubscriptionMode::Broadcast,
+            };
+            let spec = FunctionSpec {
+                subscribe_events: vec![subscription],
+                wake_on_event,
+                ..FunctionSpec::default()
+            };
+            let id = FunctionId::new("demo", "f");
+            let registry = Registry::new("demo");
+            registry.put(FunctionReport {
+                spec: Arc::new(spec),
+                ..FunctionReport::deployment(id.clone())
+            });
+
+            let view = registry.view();
+            let function = view.function(&id).unwrap();
+            let path = RequestPath::new("/");
+            let (subscriber, _) =
+                AuthorizedCall::event(function, &Caller::Operator, "reload", &path).unwrap();
+
+            let targets = DeliveryTarget::all_of(subscriber);
+            assert_eq!(targets[0].can_receive(), wake_on_event);
+        }
+    }
 }

@@ -149,8 +149,7 @@ impl ApiRequest<'_> {
         &mut self,
         succeeds_outside: impl Fn() -> bool,
     ) -> Result<(), Rejection> {
-        let headers = &self.head.headers;
-        self.home = self.connection.home(headers, succeeds_outside).await?;
+        self.home = self.connection.home(self.head, succeeds_outside).await?;
         Ok(())
     }
 

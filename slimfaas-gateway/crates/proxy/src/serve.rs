@@ -294,7 +294,7 @@ async fn authorize_call(
         Home::Gateway
     } else {
         let succeeds_outside = || is_public(&registry.view(), call);
-        connection.home(&head.headers, succeeds_outside).await?
+        connection.home(head, succeeds_outside).await?
     };
 
     let is_listed = |view: &View| route::is_listed(view, &home, call.name, call.is_by_host);

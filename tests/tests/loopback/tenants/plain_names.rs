@@ -4,8 +4,8 @@ use anyhow::Result;
 use serde_json::{Value, json};
 
 use super::{
-    AS_VIEWER, EVENTS, EXTERNAL, FALSE_INGRESS, FORWARDED, INGRESS, Installation, REPORT, RIVAL,
-    SHOP, UNSERVED, VISIBILITY, containers, pod,
+    AS_VIEWER, Connection, EVENTS, EXTERNAL, FALSE_INGRESS, FORWARDED, INGRESS, Installation,
+    REPORT, RIVAL, SHOP, UNSERVED, VISIBILITY, containers, pod,
 };
 
 const NEW_POD: u8 = 20;
@@ -280,6 +280,39 @@ fn the_call_of_a_new_pod_waits_for_its_address() -> Result<()> {
         .add_object("pods", pod("shop", "Job", "import", NEW_POD));
     assert_eq!(call.answer()?.text(), "orders.shop");
     assert_eq!(wake.answer()?.status, 204);
+    Ok(())
+}
+
+#[test]
+fn a_new_pod_that_calls_the_service_never_reaches_the_gateways_namespace() -> Result<()> {
+    let mut installation = Installation::start(&[])?;
+    let mut starting = pod("shop", "Job", "import", NEW_POD);
+    starting["status"] = json!({"phase": "Pending"});
+    installation.api.add_object("pods", starting);
+    let own = installation.add_running("api.own", json!({EVENTS: "paid"}))?;
+    let shop = installation.add_running("api.shop", json!({EVENTS: "paid"}))?;
+
+    let open = |line: &str| -> Result<Connection> {
+        let from = [127, 0, 0, NEW_POD].into();
+        let mut connection = Connection::open_from(from, installation.gateway.address)?;
+        connection.send(format!(
+            "{line} HTTP/1.1\r\nHost: slimfaas.own:5000\r\n\r\n"
+        ))?;
+        Ok(connection)
+    };
+    let mut call = open("GET /function/api/")?;
+    let mut event = open("POST /publish-event/paid")?;
+    assert_eq!(
+        installation.text(EXTERNAL, "GET /function/api/")?,
+        "api.own"
+    );
+
+    installation
+        .api
+        .add_object("pods", pod("shop", "Job", "import", NEW_POD));
+    assert_eq!(call.answer()?.text(), "api.shop");
+    assert_eq!(event.answer()?.status, 204);
+    assert_eq!([own.requests().len(), shop.requests().len()], [1, 2]);
     Ok(())
 }
 

@@ -225,6 +225,12 @@ impl HostRules {
         })
     }
 
+    /// Returns whether only the cluster's DNS resolves this name, as with `slimfaas.slimfaas`. A
+    /// single label may come from any network.
+    pub fn is_cluster_name(&self, name: &str) -> bool {
+        name.contains('.') && (self.is_service(name) || self.resembles_service(name))
+    }
+
     /// Returns whether the name is that of a Service in the cluster's DNS.
     fn is_service(&self, name: &str) -> bool {
         let Some(namespace) = &self.namespace else {

@@ -61,10 +61,10 @@ pub(crate) async fn serve(
     if !registry.wait_for_listing(View::has_started).await {
         return outcome.reject(Rejection::NotListed);
     }
-    // The event of a pod that only its tag proves must not reach the gateway's namespace. Peers
-    // without a tag wait in `identify_publisher`.
+    // The event of a new pod must not reach the gateway's namespace. A peer that looks external
+    // waits only in `identify_publisher`.
     let succeeds_outside = || true;
-    if let Err(rejection) = connection.home(&head.headers, succeeds_outside).await {
+    if let Err(rejection) = connection.home(&head, succeeds_outside).await {
         return outcome.reject(rejection);
     }
 

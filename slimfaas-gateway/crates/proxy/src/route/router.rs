@@ -111,6 +111,14 @@ pub fn function_host(
     }
 }
 
+/// Returns the host by which the client has called the gateway.
+pub(crate) fn called_host(head: &request::Parts) -> Option<Host<'_>> {
+    match head.uri.authority() {
+        Some(authority) => Host::parse(authority.as_str()),
+        None => host_header(head).ok()?,
+    }
+}
+
 /// Parses `Host`, which only HTTP/1.1 requires.
 fn host_header(head: &request::Parts) -> Result<Option<Host<'_>>, Rejection> {
     let mut values = head.headers.get_all(header::HOST).iter();

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::HeaderMap;
+use http::request;
 use slimfaas_ebpf::contract::{CallerReply, Identity, IdentityFlags, Verdict};
 use slimfaas_model::access::caller::Caller;
 use slimfaas_model::access::visibility::Trust;
@@ -17,7 +17,7 @@ use slimfaas_registry::view::View;
 
 use super::{Connection, IDENTIFY_INTERVAL, IDENTIFY_TIMEOUT};
 use crate::rejection::Rejection;
-use crate::route::Home;
+use crate::route::{Home, router};
 use crate::wire::headers::is_forwarded;
 
 /// Time for which a connection keeps its home. The pod's namespace may join or leave.
@@ -47,38 +47,59 @@ impl PeerHome {
 impl Connection {
     /// Returns the caller's home, and waits briefly for the pod of a new caller.
     ///
-    /// A peer without a tag cannot be told from an external caller. It waits only if its request
-    /// would fail in the gateway's namespace, which `succeeds_outside` tells. Otherwise a tenant's
-    /// pending pod could delay the calls of others.
+    /// A peer without a tag may be an external caller, whose calls a tenant's pending pod must not
+    /// delay. It waits only if its request would fail in the gateway's namespace, which
+    /// `succeeds_outside` tells, or if it [is new in the cluster](Self::is_new_in_cluster).
     pub(crate) async fn home(
         &self,
-        headers: &HeaderMap,
+        head: &request::Parts,
         succeeds_outside: impl Fn() -> bool,
     ) -> Result<Home, Rejection> {
         let gateway = self.gateway();
         let mut deadline = None;
         loop {
-            let peer = self.peer_home();
-            let may_become_known = match &peer {
-                PeerHome::Known(_) => false,
+            let may_become_known = match self.peer_home() {
+                PeerHome::Known(home) => return Ok(home),
                 PeerHome::Pending => true,
                 PeerHome::Unknown => {
-                    !is_forwarded(headers)
-                        && !succeeds_outside()
-                        && gateway.callers.awaits_tenant_addresses()
+                    let is_external = is_forwarded(&head.headers)
+                        || (succeeds_outside() && !self.is_new_in_cluster(head));
+                    if is_external {
+                        return Ok(Home::Gateway);
+                    }
+                    gateway.callers.awaits_tenant_addresses()
                 }
             };
-            if !may_become_known {
-                return peer.settle(&gateway.registry.view());
-            }
 
             let now = clock::now();
-            if now >= *deadline.get_or_insert(now + IDENTIFY_TIMEOUT) {
-                return peer.settle(&gateway.registry.view());
+            if !may_become_known || now >= *deadline.get_or_insert(now + IDENTIFY_TIMEOUT) {
+                // The last pending pod may have got the peer's address since the lookup above.
+                return self.peer_home().settle(&gateway.registry.view());
             }
             // Boxed to keep the future of synchronous calls small.
             Box::pin(tokio::time::sleep(IDENTIFY_INTERVAL)).await;
         }
+    }
+
+    /// Returns whether the peer calls the gateway by a name of the cluster's DNS, and has first done
+    /// so within [`IDENTIFY_TIMEOUT`]. No tenant can influence either fact for another caller.
+    fn is_new_in_cluster(&self, head: &request::Parts) -> bool {
+        let gateway = self.gateway();
+        let Some(host) = router::called_host(head) else {
+            return false;
+        };
+        if !gateway
+            .registry
+            .view()
+            .host_rules()
+            .is_cluster_name(&host.name)
+        {
+            return false;
+        }
+
+        let now = clock::now();
+        let addresses = &gateway.unknown_addresses;
+        now < addresses.deadline(self.peer.ip(), now + IDENTIFY_TIMEOUT)
     }
 
     /// Returns the peer's home without waiting. A gateway of one namespace identifies no caller for
@@ -103,9 +124,13 @@ impl Connection {
             return PeerHome::Pending;
         }
 
+        let has_pod_address = gateway.callers.tenant_at(self.peer.ip()).is_some();
+        if has_pod_address {
+            gateway.unknown_addresses.forget(self.peer.ip());
+        }
+
         // A client from outside need not wait for the lock of the index.
-        let may_be_pod =
-            self.has_trusted_tag || gateway.callers.tenant_at(self.peer.ip()).is_some();
+        let may_be_pod = self.has_trusted_tag || has_pod_address;
         let pod = if may_be_pod { self.peer_pod() } else { None };
         let home = match pod {
             Some(pod) => self.home_of(&pod),

@@ -9,7 +9,9 @@ use slimfaas_registry::{PolicyQuery, PolicyVerdict};
 
 use super::*;
 use crate::authorize::tenancy::Tenancy;
+use crate::context::connection::IDENTIFY_TIMEOUT;
 use crate::response::outcome::RequestOutcome;
+use crate::route::Home;
 
 /// A cluster in which every peer is a Job of the namespace `bank`.
 #[derive(Default)]
@@ -42,15 +44,31 @@ impl CallerIndex for BankJob {
     }
 }
 
-async fn connect_job() -> (Arc<BankJob>, Connection, Arc<Function>) {
+/// A cluster in which no peer is a pod, and a tenant's pod never gets an address.
+struct StuckPod;
+
+impl CallerIndex for StuckPod {
+    fn identify(&self, _: SocketAddr, _: SocketAddr) -> BoxFuture<'_, Caller> {
+        Box::pin(std::future::ready(Caller::Outside))
+    }
+
+    fn awaits_tenant_addresses(&self) -> bool {
+        true
+    }
+}
+
+fn cluster_wide_config() -> slimfaas_config::Config {
     let options = [
         ("SlimFaas__Orchestrator", "Kubernetes"),
         ("SlimFaas__Namespace", "own"),
         ("SlimFaas__NamespaceLabel", "served=yes"),
     ];
     let options = options.map(|(name, value)| (name.into(), value.into()));
-    let config = slimfaas_config::env::load(options).unwrap().config;
+    slimfaas_config::env::load(options).unwrap().config
+}
 
+async fn connect_job() -> (Arc<BankJob>, Connection, Arc<Function>) {
+    let config = cluster_wide_config();
     let job = Arc::new(BankJob::default());
     let registry = Registry::new("own");
     let gateway = Gateway {
@@ -105,5 +123,40 @@ async fn a_pod_that_connected_before_it_was_identified_is_asked_to_reconnect() {
         let has_goaway = connection.goaway.notified().now_or_never().is_some();
         assert_eq!(has_goaway, reconnects);
         assert_eq!(response.headers().contains_key("connection"), reconnects);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stuck_pod_delays_no_external_caller_and_a_node_only_once() {
+    for (host, other_header, waits) in [
+        ("faas.example.com", "accept", false),
+        ("192.0.2.7:30021", "accept", false),
+        ("localhost:5000", "accept", false),
+        ("slimfaas.own:5000", "x-forwarded-for", false),
+        ("slimfaas.own:5000", "accept", true),
+        ("slimfaas.own.svc.cluster.local", "accept", true),
+        ("slimfaas.own.svc.corp.example", "accept", true),
+    ] {
+        let config = cluster_wide_config();
+        let registry = Registry::with_hosts("own", config.host_rules());
+        let gateway = Gateway {
+            callers: Arc::new(StuckPod),
+            tenancy: Tenancy::of(&config),
+            ..gateway(&registry)
+        };
+        let (_signal, drain) = drain::channel();
+        let connection = connect(gateway, drain).await;
+        let request = http::Request::builder()
+            .header("host", host)
+            .header(other_header, "any");
+        let (head, ()) = request.body(()).unwrap().into_parts();
+
+        // The first caller gives up before the wait ends.
+        let first = connection.home(&head, || true).now_or_never();
+        assert_eq!(first.is_none(), waits, "{host} {other_header}");
+
+        tokio::time::sleep(IDENTIFY_TIMEOUT).await;
+        let second = connection.home(&head, || true).now_or_never();
+        assert!(matches!(second, Some(Ok(Home::Gateway))), "{host}");
     }
 }

@@ -18,6 +18,7 @@ use slimfaas_model::resources::{FunctionResources, Resources};
 use slimfaas_model::scaling::autoscaler::Autoscaler;
 use slimfaas_model::scaling::freeze::FrozenPods;
 use slimfaas_model::scaling::group::{GroupId, GroupPhase};
+use slimfaas_model::scaling::schedule::WakeMode;
 use slimfaas_model::scaling::workload::{RecordedSleep, WakeStep, WorkloadState};
 use slimfaas_model::service::{DirectConnections, FunctionServices};
 use slimfaas_model::spec::{FunctionSpec, Pause, UpstreamProtocol};
@@ -55,6 +56,8 @@ pub struct View {
     shards: Vec<Arc<Shard>>,
     /// Functions sorted by id, computed on first use.
     sorted: OnceLock<Vec<Arc<Function>>>,
+    /// Whether a schedule has an `OnClick` period, computed on first use.
+    has_on_click: OnceLock<bool>,
 }
 
 /// Functions with their keys: the hash of the id, inverted for a member without routes. A lookup
@@ -70,6 +73,7 @@ impl View {
             listing: Arc::new(Listing::COMPLETE),
             shards: vec![Arc::default(); SHARDS],
             sorted: OnceLock::new(),
+            has_on_click: OnceLock::new(),
         }
     }
 
@@ -82,6 +86,7 @@ impl View {
             listing: Arc::clone(&self.listing),
             shards: self.shards.clone(),
             sorted: OnceLock::new(),
+            has_on_click: OnceLock::new(),
         }
     }
 
@@ -307,6 +312,17 @@ impl View {
         let start = all.partition_point(|function| *function.id.namespace < *namespace);
         let end = all.partition_point(|function| *function.id.namespace <= *namespace);
         &all[start..end]
+    }
+
+    /// Returns whether any function has an `OnClick` period. Only the first call on a view reads the
+    /// schedules.
+    pub fn has_on_click_period(&self) -> bool {
+        *self.has_on_click.get_or_init(|| {
+            self.iter()
+                .filter_map(|function| function.spec.schedule.as_ref())
+                .flat_map(|schedule| &schedule.periods)
+                .any(|period| period.mode == WakeMode::OnClick)
+        })
     }
 }
 

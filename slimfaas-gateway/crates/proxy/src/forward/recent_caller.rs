@@ -35,15 +35,7 @@ enum CallerKind {
 /// `OnClick` period. That takes milliseconds, so it otherwise happens only on demand, and a chain of
 /// calls would end at a public function that is awake.
 pub(crate) async fn identify_local_caller(connection: &Connection) {
-    let has_on_click = connection
-        .gateway()
-        .registry
-        .view()
-        .iter()
-        .filter_map(|function| function.spec.schedule.as_ref())
-        .flat_map(|schedule| &schedule.periods)
-        .any(|period| period.mode == WakeMode::OnClick);
-
+    let has_on_click = connection.gateway().registry.view().has_on_click_period();
     if has_on_click {
         connection.workload().await;
     }

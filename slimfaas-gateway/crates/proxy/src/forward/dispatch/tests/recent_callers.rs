@@ -87,3 +87,20 @@ async fn a_visitor_is_looked_up_once_for_all_functions() {
 
     assert_eq!(callers.lookups.load(Ordering::Relaxed), 1);
 }
+
+#[tokio::test(start_paused = true)]
+async fn each_view_knows_whether_a_schedule_has_an_on_click_period() {
+    let registry = Registry::new("shop");
+
+    for (mode, expected) in [("Off", false), ("OnClick", true), ("Off", false)] {
+        let schedule = format!(r#"{{"TimeZoneID": "UTC", "Periods": [{{"Mode": "{mode}"}}]}}"#);
+        let annotations = [
+            ("SlimFaas/Function".to_owned(), "true".to_owned()),
+            ("SlimFaas/Schedule".to_owned(), schedule),
+        ];
+        let (spec, _problems) = slimfaas_config::annotations::parse(&annotations.into());
+        put_pods(&registry, spec, &["pod"], 1);
+
+        assert_eq!(registry.view().has_on_click_period(), expected, "{mode}");
+    }
+}

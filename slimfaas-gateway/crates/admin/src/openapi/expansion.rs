@@ -11,8 +11,9 @@ use super::parts::{ComponentId, Object, Part, SECTIONS, walk};
 /// Maximum size of one expanded component or path, which Swagger UI shows in about a second.
 const EXPANDED_BYTES_MAX: usize = 1 << 20;
 
-/// Maximum size of all of them together, which limits the time that measuring takes.
-const TOTAL_BYTES_MAX: usize = 2 << 30;
+/// References that may be followed for each byte of the document, in equal parts for its components
+/// and paths. This makes the time that measuring takes proportional to the document.
+const REFERENCES_PER_BYTE: usize = 16;
 
 /// Maximum length of a chain of references.
 const DEPTH_MAX: usize = 64;
@@ -23,6 +24,13 @@ struct ReferenceNode {
     bytes: usize,
     /// The position of the target of each reference.
     targets: Vec<usize>,
+}
+
+/// The amounts that one expansion may still take.
+#[derive(Clone, Copy)]
+struct Allowance {
+    bytes: usize,
+    references: usize,
 }
 
 /// Removes the references to schemas from each component and path that would expand too far. Other
@@ -54,10 +62,14 @@ pub(super) fn bound(document: &mut ApiDocument) {
         .iter_mut()
         .map(|(value, part)| ReferenceNode::of(value, *part, &positions))
         .collect();
-    let bytes_max = EXPANDED_BYTES_MAX.min(TOTAL_BYTES_MAX / nodes.len().max(1));
+    let document_bytes: usize = nodes.iter().map(|node| node.bytes).sum();
+    let allowance = Allowance {
+        bytes: EXPANDED_BYTES_MAX,
+        references: REFERENCES_PER_BYTE * document_bytes / nodes.len().max(1),
+    };
 
     for (position, (value, part)) in parts.into_iter().enumerate() {
-        if expand(&nodes, position, &mut Vec::new(), bytes_max).is_none() {
+        if expand(&nodes, position, &mut Vec::new(), allowance).is_none() {
             walk(value, part, &mut |object, part| {
                 if part == Part::Schema {
                     replace_reference(object);
@@ -82,24 +94,27 @@ impl ReferenceNode {
     }
 }
 
-/// Returns what is left of `bytes` after the node at `position` is expanded below its `ancestors`, or
+/// Returns what remains of `left` after the node at `position` is expanded below its `ancestors`, or
 /// `None` if it does not fit.
 fn expand(
     nodes: &[ReferenceNode],
     position: usize,
     ancestors: &mut Vec<usize>,
-    bytes: usize,
-) -> Option<usize> {
+    mut left: Allowance,
+) -> Option<Allowance> {
     if ancestors.contains(&position) {
-        return Some(bytes);
+        return Some(left);
     }
     if ancestors.len() == DEPTH_MAX {
         return None;
     }
 
-    let mut left = bytes.checked_sub(nodes[position].bytes)?;
+    let node = &nodes[position];
+    left.bytes = left.bytes.checked_sub(node.bytes)?;
+    left.references = left.references.checked_sub(node.targets.len())?;
+
     ancestors.push(position);
-    for target in &nodes[position].targets {
+    for target in &node.targets {
         left = expand(nodes, *target, ancestors, left)?;
     }
     ancestors.pop();

@@ -595,6 +595,11 @@ fn a_viewer_gets_ordinary_and_recursive_documents_unchanged() {
 fn a_viewer_gets_names_in_place_of_references_that_expand_too_far() {
     for (shape, mut document) in [
         ("tree", with_references(30, |number| vec![number + 1; 2])),
+        // It expands to less than 1 MiB, but to far more references than it has bytes.
+        (
+            "small tree",
+            with_references(12, |number| vec![number + 1; 2]),
+        ),
         ("cycles", with_references(12, |_| (1..12).collect())),
         ("chain", with_references(5000, |number| vec![number + 1])),
     ] {

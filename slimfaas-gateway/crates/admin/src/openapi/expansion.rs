@@ -34,7 +34,8 @@ struct Allowance {
 }
 
 /// Removes the references to schemas from each component and path that would expand too far. Other
-/// references stay, since an operation cannot be tried without its parameters and its body.
+/// references go only if that is not enough, since an operation cannot be tried without its parameters
+/// and its body.
 pub(super) fn bound(document: &mut ApiDocument) {
     // Once the schemas are bounded, the parts that refer to them rarely need to be.
     let mut sections: Vec<_> = document.components.iter_mut().collect();
@@ -69,13 +70,11 @@ pub(super) fn bound(document: &mut ApiDocument) {
     };
 
     for (position, (value, part)) in parts.into_iter().enumerate() {
-        if expand(&nodes, position, &mut Vec::new(), allowance).is_none() {
-            walk(value, part, &mut |object, part| {
-                if part == Part::Schema {
-                    replace_reference(object);
-                }
-                true
-            });
+        for mut remove in [replace_schema_reference, remove_reference] {
+            if expand(&nodes, position, &mut Vec::new(), allowance).is_some() {
+                break;
+            }
+            walk(value, part, &mut remove);
             nodes[position] = ReferenceNode::of(value, part, &positions);
         }
     }
@@ -125,13 +124,24 @@ fn target_of(object: &Object, part: Part) -> Option<ComponentId> {
     ComponentId::parse(object.get("$ref")?.as_str()?, part)
 }
 
-/// Replaces a reference to a schema by its name.
-fn replace_reference(schema: &mut Object) {
-    let Some(target) = target_of(schema, Part::Schema) else {
-        return;
-    };
+/// Replaces a reference to a schema by its name. Returns whether to keep the object, as [`walk`]
+/// expects.
+fn replace_schema_reference(object: &mut Object, part: Part) -> bool {
+    if part == Part::Schema
+        && let Some(target) = target_of(object, part)
+    {
+        object.clear();
+        let note = format!("Too large to show here; see the schema {}.", target.name);
+        object.insert("description".to_owned(), note.into());
+    }
+    true
+}
 
-    schema.clear();
-    let note = format!("Too large to show here; see the schema {}.", target.name);
-    schema.insert("description".to_owned(), note.into());
+/// Removes a reference of any kind. It is emptied too, since [`walk`] cannot remove a whole component.
+fn remove_reference(object: &mut Object, _part: Part) -> bool {
+    let is_reference = object.contains_key("$ref");
+    if is_reference {
+        object.clear();
+    }
+    !is_reference
 }

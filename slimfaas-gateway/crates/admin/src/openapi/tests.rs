@@ -637,3 +637,27 @@ fn a_viewer_keeps_the_parameters_of_a_path_that_expands_too_far() {
     assert_eq!(operation["parameters"], parameters);
     assert_ne!(operation["requestBody"], body);
 }
+
+#[test]
+fn a_viewer_gets_no_references_between_callbacks_that_expand_too_far() {
+    let calling_back = |number: usize| {
+        let reference = json!({"$ref": format!("#/components/callbacks/{number}")});
+        json!({"post": {"callbacks": {"left": reference, "right": reference}}})
+    };
+    let mut source = json!({"openapi": "3.0.3", "paths": {"/": calling_back(0)}});
+    for number in 0..30 {
+        source["components"]["callbacks"][number.to_string()] =
+            json!({"{$url}": calling_back(number + 1)});
+    }
+    let mut document = normalize(&source).unwrap();
+    let has_references = |document: &ApiDocument, name: &str| {
+        let callback = &document.components["callbacks"][name];
+        callback.to_string().contains("$ref")
+    };
+    assert!(has_references(&document, "0"));
+
+    expansion::bound(&mut document);
+
+    assert!(!has_references(&document, "0"));
+    assert!(has_references(&document, "28"));
+}

@@ -39,7 +39,7 @@ use slimfaas_proxy::events::{Events, EventsError};
 use slimfaas_proxy::queued::{Deliveries, Delivery, Intake};
 use slimfaas_proxy::{
     Admission, Gateway, Handlers, OriginPolicy, ProxyWarnings, ServicePorts, ShutdownState,
-    Tenancy, TrafficStats, UnknownAddresses, run_core,
+    Tenancy, TrafficStats, run_core,
 };
 use slimfaas_registry::Registry;
 use slimfaas_scaler::scraper::{Scraper, ScraperOptions};
@@ -431,7 +431,6 @@ impl Foundation {
             // Authentication and authorization.
             callers: Arc::clone(&source.callers),
             identities: source.identities.clone(),
-            unknown_addresses: UnknownAddresses::default(),
             identity_headers: config.identity_headers.clone(),
             callback_networks,
             jobs: api

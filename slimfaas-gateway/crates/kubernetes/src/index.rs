@@ -6,6 +6,7 @@
 //! - `workloads`: the workloads, and which one is the function of a name;
 //! - `operators`: through which resource a workload stops, or is autoscaled;
 //! - `pods`: each `tracked_pod`, by owner, address and identity tag;
+//! - `unknown_addresses`: since when an address without a pod has been calling;
 //! - `services`: the Services, Ingresses and DestinationRules;
 //! - `gateways`: which gateways exist, and what they can do;
 //! - `policies`: whether NetworkPolicies admit a connection;
@@ -57,6 +58,7 @@ mod routable;
 mod services;
 mod thaws;
 pub(crate) mod tracked_pod;
+mod unknown_addresses;
 mod unmanaged;
 mod wishes;
 mod work;

@@ -32,7 +32,7 @@ use slimfaas_orchestrator::{
     WishHandler,
 };
 use slimfaas_platform::clock;
-use slimfaas_platform::clock::Tick;
+use slimfaas_platform::clock::{Instant, Tick};
 use slimfaas_platform::metrics::{Instruments, KeyValue, function_labels};
 use slimfaas_registry::view::Function;
 use slimfaas_registry::{CallerIndex, IdentityIndex, PeerPod, PolicyQuery, PolicyVerdict};
@@ -300,6 +300,10 @@ impl CallerIndex for KubeOrchestrator {
     fn tenant_at(&self, address: IpAddr) -> Option<Tenant> {
         self.pod_addresses
             .with_pod(address, |pod| Tenant::of(&pod.namespace))
+    }
+
+    fn unknown_since(&self, address: IpAddr, now: Instant) -> Instant {
+        self.pod_addresses.unknown.record_call(address, now)
     }
 
     fn leads_to_private_function(&self, address: IpAddr) -> bool {

@@ -2,7 +2,6 @@
 //!
 //! - [`gateway`]: the state of all cores, and of one;
 //! - [`connection`]: an accepted connection, and the identity of its caller;
-//! - [`unknown_addresses`]: the callers that may still turn out to be new pods;
 //! - [`shutdown`] and [`call_in_flight`]: the calls that a stopping gateway waits for;
 //! - [`stats`], [`trace`] and [`proxy_warnings`]: metrics, spans and warnings.
 
@@ -13,5 +12,4 @@ pub(crate) mod proxy_warnings;
 pub(crate) mod shutdown;
 pub(crate) mod stats;
 pub(crate) mod trace;
-pub(crate) mod unknown_addresses;
 pub(crate) mod warnings;

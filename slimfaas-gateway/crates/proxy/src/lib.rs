@@ -50,7 +50,6 @@ pub use self::context::gateway::Gateway;
 pub use self::context::proxy_warnings::ProxyWarnings;
 pub use self::context::shutdown::ShutdownState;
 pub use self::context::stats::TrafficStats;
-pub use self::context::unknown_addresses::UnknownAddresses;
 pub use self::gateway_api::{ApiFailure, ApiRequest, FunctionCors, GatewayApi};
 pub use self::response::body;
 pub use self::route::router;

@@ -9,6 +9,7 @@ use slimfaas_model::access::caller::Caller;
 use slimfaas_model::access::visibility::Trust;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::net::client::Tenant;
+use slimfaas_platform::clock::Instant;
 
 /// The pod at the other end of a connection. Its namespace need not be served.
 #[derive(Clone, Debug)]
@@ -104,6 +105,12 @@ pub trait CallerIndex: Send + Sync + 'static {
     /// Returns the namespace of the pod with this address, whether or not it is served.
     fn tenant_at(&self, _address: IpAddr) -> Option<Tenant> {
         None
+    }
+
+    /// Records a call from an address without a pod, and returns the time of its first one. The end
+    /// of a pod with that address resets it.
+    fn unknown_since(&self, _address: IpAddr, now: Instant) -> Instant {
+        now
     }
 
     /// Returns whether the cluster routes this address to a function that has private paths,

@@ -17,6 +17,7 @@ use slimfaas_platform::clock::Instant;
 
 use super::multi_map::MultiMap;
 use super::tracked_pod::{PortUse, ReadyAge, ResizeState, Termination, ThawCheck, TrackedPod};
+use super::unknown_addresses::UnknownAddresses;
 use crate::readiness::ProbeResult;
 
 /// Time from a pod's readiness until all nodes route to it, which no API reports. It is twice the
@@ -243,7 +244,7 @@ impl PodIndex {
     }
 
     pub(super) fn all_at(&self, ip: IpAddr) -> impl Iterator<Item = &PodFacts> {
-        let by_ip = self.by_ip.0.read();
+        let by_ip = self.by_ip.known.read();
         let pods: Vec<_> = by_ip
             .get(&ip)
             .filter_map(|pod| self.get(&pod.uid))
@@ -299,7 +300,10 @@ impl PodIndex {
 /// The pods by address. Each accepted connection is looked up here, so the map has a lock of its
 /// own, which is held for one pod at a time.
 #[derive(Default)]
-pub(crate) struct PodAddresses(RwLock<MultiMap<IpAddr, PodLocation>>);
+pub(crate) struct PodAddresses {
+    known: RwLock<MultiMap<IpAddr, PodLocation>>,
+    pub(crate) unknown: UnknownAddresses,
+}
 
 impl PodAddresses {
     /// Calls `read` with the only pod that has this IP.
@@ -308,7 +312,7 @@ impl PodAddresses {
         ip: IpAddr,
         read: impl FnOnce(&PodLocation) -> T,
     ) -> Option<T> {
-        let by_ip = self.0.read();
+        let by_ip = self.known.read();
         let mut pods = by_ip.get(&ip);
         match (pods.next(), pods.next()) {
             (Some(pod), None) => Some(read(pod)),
@@ -318,7 +322,16 @@ impl PodAddresses {
 
     /// Replaces a pod in one step, so that an update never makes it unknown.
     fn replace(&self, former: Option<&PodFacts>, current: Option<&PodFacts>) {
-        let mut by_ip = self.0.write();
+        let holds_address = |pod: &PodFacts| pod.stage != Stage::Ended && !pod.host_network;
+        if former.is_some_and(holds_address) && !current.is_some_and(holds_address) {
+            // A short-lived pod reports its address only with its end.
+            let reports = former.into_iter().chain(current);
+            for ip in reports.flat_map(|pod| pod.addresses()) {
+                self.unknown.forget(ip);
+            }
+        }
+
+        let mut by_ip = self.known.write();
         if let Some(pod) = former {
             for ip in pod.caller_addresses() {
                 by_ip.remove(&ip, &PodLocation::of(pod));

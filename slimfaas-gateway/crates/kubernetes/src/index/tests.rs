@@ -179,6 +179,47 @@ fn the_shared_addresses_follow_the_pods() {
 }
 
 #[test]
+fn the_end_of_a_pod_makes_its_address_new_again() {
+    let running = || ready_pod("a", "Job/import", "10.0.0.1");
+    let starting = || PodFacts {
+        ip: None,
+        ..running()
+    };
+    let ended = || PodFacts {
+        stage: Stage::Ended,
+        ..running()
+    };
+    let on_host = PodFacts {
+        host_network: true,
+        ..running()
+    };
+
+    for (change, former, current, is_new) in [
+        ("deleted", running(), None, true),
+        ("ended", running(), Some(ended()), true),
+        ("ended without a report", starting(), Some(ended()), true),
+        ("updated", running(), Some(running()), false),
+        ("deleted after its end", ended(), None, false),
+        ("deleted from the host network", on_host, None, false),
+    ] {
+        let mut index = index();
+        let addresses = Arc::clone(&index.pods.by_ip);
+        let first = clock::now();
+        let later = first + ROUTING_DELAY;
+        index.put_pod(former);
+        addresses.unknown.record_call([10, 0, 0, 1].into(), first);
+
+        match current {
+            Some(pod) => index.put_pod(pod),
+            None => index.remove_pod(&uid("a")),
+        };
+
+        let since = addresses.unknown.record_call([10, 0, 0, 1].into(), later);
+        assert_eq!(since == later, is_new, "{change}");
+    }
+}
+
+#[test]
 fn pods_belong_to_the_workload_that_controls_them_whatever_their_names() {
     let mut index = index();
     index.put_workload(function("d1", "fib"));

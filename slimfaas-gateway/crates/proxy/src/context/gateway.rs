@@ -16,7 +16,6 @@ use tokio::sync::Semaphore;
 use super::proxy_warnings::ProxyWarnings;
 use super::shutdown::ShutdownState;
 use super::stats::TrafficStats;
-use super::unknown_addresses::UnknownAddresses;
 use crate::authorize::delivery::JobRules;
 use crate::authorize::origin_policy::OriginPolicy;
 use crate::authorize::port_guard::PortGuard;
@@ -42,8 +41,6 @@ pub struct Gateway {
     /// Callers as the node agent's eBPF programs identify them. Their answer takes precedence over
     /// `callers`.
     pub identities: Option<Arc<dyn IdentityIndex>>,
-    /// Callers inside the cluster that `callers` does not know.
-    pub unknown_addresses: UnknownAddresses,
     /// Reports calls to the scaler, which wakes functions.
     pub wake: Arc<dyn slimfaas_registry::wake::Wake>,
     /// Addresses that result callbacks may connect to.

@@ -82,24 +82,19 @@ impl Connection {
     }
 
     /// Returns whether the peer calls the gateway by a name of the cluster's DNS, and has first done
-    /// so within [`IDENTIFY_TIMEOUT`]. No tenant can influence either fact for another caller.
+    /// so within [`IDENTIFY_TIMEOUT`]. So a tenant's pending pod delays a process of a node only once.
     fn is_new_in_cluster(&self, head: &request::Parts) -> bool {
         let gateway = self.gateway();
         let Some(host) = router::called_host(head) else {
             return false;
         };
-        if !gateway
-            .registry
-            .view()
-            .host_rules()
-            .is_cluster_name(&host.name)
-        {
+        let view = gateway.registry.view();
+        if !view.host_rules().is_cluster_name(&host.name) {
             return false;
         }
 
         let now = clock::now();
-        let addresses = &gateway.unknown_addresses;
-        now < addresses.deadline(self.peer.ip(), now + IDENTIFY_TIMEOUT)
+        now < gateway.callers.unknown_since(self.peer.ip(), now) + IDENTIFY_TIMEOUT
     }
 
     /// Returns the peer's home without waiting. A gateway of one namespace identifies no caller for
@@ -124,13 +119,9 @@ impl Connection {
             return PeerHome::Pending;
         }
 
-        let has_pod_address = gateway.callers.tenant_at(self.peer.ip()).is_some();
-        if has_pod_address {
-            gateway.unknown_addresses.forget(self.peer.ip());
-        }
-
         // A client from outside need not wait for the lock of the index.
-        let may_be_pod = self.has_trusted_tag || has_pod_address;
+        let may_be_pod =
+            self.has_trusted_tag || gateway.callers.tenant_at(self.peer.ip()).is_some();
         let pod = if may_be_pod { self.peer_pod() } else { None };
         let home = match pod {
             Some(pod) => self.home_of(&pod),

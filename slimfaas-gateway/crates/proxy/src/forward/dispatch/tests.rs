@@ -120,7 +120,6 @@ fn gateway(registry: &Arc<Registry>) -> Gateway {
         registry: Arc::clone(registry),
         callers: Arc::new(Inert),
         identities: None,
-        unknown_addresses: Default::default(),
         jobs: None,
         wake: Arc::new(Inert),
         callback_networks: Default::default(),

@@ -1,10 +1,12 @@
 //! Tests of the calls that a pod of another namespace sends to a cluster-wide gateway.
 
 use std::net::IpAddr;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use futures::FutureExt as _;
 use slimfaas_model::net::client::Tenant;
+use slimfaas_platform::clock::Instant;
 use slimfaas_registry::{PolicyQuery, PolicyVerdict};
 
 use super::*;
@@ -44,12 +46,19 @@ impl CallerIndex for BankJob {
     }
 }
 
-/// A cluster in which no peer is a pod, and a tenant's pod never gets an address.
-struct StuckPod;
+/// A cluster whose only peer is no pod, and in which a tenant's pod never gets an address.
+#[derive(Default)]
+struct StuckPod {
+    first_call: OnceLock<Instant>,
+}
 
 impl CallerIndex for StuckPod {
     fn identify(&self, _: SocketAddr, _: SocketAddr) -> BoxFuture<'_, Caller> {
         Box::pin(std::future::ready(Caller::Outside))
+    }
+
+    fn unknown_since(&self, _: IpAddr, now: Instant) -> Instant {
+        *self.first_call.get_or_init(|| now)
     }
 
     fn awaits_tenant_addresses(&self) -> bool {
@@ -140,7 +149,7 @@ async fn a_stuck_pod_delays_no_external_caller_and_a_node_only_once() {
         let config = cluster_wide_config();
         let registry = Registry::with_hosts("own", config.host_rules());
         let gateway = Gateway {
-            callers: Arc::new(StuckPod),
+            callers: Arc::new(StuckPod::default()),
             tenancy: Tenancy::of(&config),
             ..gateway(&registry)
         };

@@ -151,6 +151,11 @@ impl Connection {
         &self.core.gateway
     }
 
+    /// Returns the port on which the connection was accepted.
+    pub(crate) fn local_port(&self) -> u16 {
+        self.local.port()
+    }
+
     /// Returns the guard of the port on which the connection was accepted, if it has one.
     pub(crate) fn guard(&self) -> Option<&dyn PortGuard> {
         let (port, guard) = self.core.gateway.guarded_port.as_ref()?;

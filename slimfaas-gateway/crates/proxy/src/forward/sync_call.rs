@@ -360,6 +360,14 @@ fn passive_reason(
         return Some(PassiveReason::Member);
     }
 
+    // A Service without a selector has no other endpoints, so its scrapes are forwarded.
+    if connection.pod_client().is_some()
+        && is_scrape()
+        && no_wake::names_endpoint(headers, connection.local_port())
+    {
+        return Some(PassiveReason::EndpointScrape);
+    }
+
     let listed = no_wake::monitor_reason(
         &function.spec.web,
         &head.method,

@@ -39,7 +39,7 @@ use crate::context::proxy_warnings::ProxyWarnings;
 use crate::context::shutdown::ShutdownState;
 use crate::context::stats::TrafficStats;
 use crate::forward::web::affinity::Session;
-use crate::forward::web::no_wake::{PassiveReason, dormant_response};
+use crate::forward::web::no_wake::{PassiveReason, dormant_response, names_endpoint};
 use crate::upstream::pool::Pool;
 use crate::upstream::slot::{AfterCordon, wait_for_cordon};
 
@@ -277,6 +277,30 @@ fn a_cordoned_function_is_asleep_only_if_it_keeps_no_replica() {
 
         let response = dormant_response(&function, PassiveReason::ExemptCaller);
         assert_eq!(response.is_some(), is_asleep);
+    }
+}
+
+#[test]
+fn a_scrape_of_the_gateways_endpoint_gets_no_metrics_of_a_pod() {
+    for (host, expected) in [
+        ("10.0.0.2:20000", true),
+        ("[fd00::2]:20000", true),
+        ("10.0.0.1:80", false),
+        ("orders:20000", false),
+    ] {
+        let mut headers = http::HeaderMap::new();
+        headers.insert(http::header::HOST, HeaderValue::from_static(host));
+        assert_eq!(names_endpoint(&headers, 20_000), expected, "{host}");
+    }
+
+    let registry = Registry::new("shop");
+    let awake = put_function(&registry, "a");
+    assert!(dormant_response(&awake, PassiveReason::MonitoredScrape).is_none());
+
+    let asleep = put_named(&registry, "ledger", FunctionSpec::default(), &[], 0);
+    for function in [awake, asleep] {
+        let response = dormant_response(&function, PassiveReason::EndpointScrape);
+        assert!(matches!(response, Some(Ok(response)) if response.status() == StatusCode::OK));
     }
 }
 

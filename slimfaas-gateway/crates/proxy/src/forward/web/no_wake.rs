@@ -1,6 +1,8 @@
 //! Requests that neither wake a function nor keep it awake, such as those of uptime monitors.
 
-use http::{HeaderValue, Method, Response, StatusCode, header};
+use std::net::SocketAddr;
+
+use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use slimfaas_model::access::path::RequestPath;
 use slimfaas_model::monitor::MonitorMatch;
 use slimfaas_model::scaling::freeze::MayFreeze;
@@ -18,6 +20,9 @@ pub(crate) enum PassiveReason {
     MonitoredPath,
     /// It scrapes a listed path, and gets no metrics from a sleeping function.
     MonitoredScrape,
+    /// It scrapes the gateway as one of a Service's endpoints. The pods are targets of their own, so
+    /// their metrics would be duplicates.
+    EndpointScrape,
     /// Its user agent is listed. Any client can send that for any path, such as the one that a
     /// proxy asks whether a user is signed in, so the gateway reports no success.
     MonitorAgent,
@@ -45,13 +50,25 @@ pub(crate) fn monitor_reason<'a>(
     }
 }
 
-/// Answers for a function that is not awake. Returns `None` if the request can be forwarded.
+/// Returns whether a request names the gateway's `port` for a Service as its host. Only a client
+/// that reads the Service's EndpointSlices knows that port.
+pub(crate) fn names_endpoint(headers: &HeaderMap, port: u16) -> bool {
+    headers
+        .get(header::HOST)
+        .and_then(|host| host.to_str().ok()?.parse::<SocketAddr>().ok())
+        .is_some_and(|address| address.port() == port)
+}
+
+/// Answers for a function that is not awake, and answers every [`PassiveReason::EndpointScrape`].
+/// Returns `None` if the request can be forwarded.
 pub(crate) fn dormant_response(
     function: &Function,
     reason: PassiveReason,
 ) -> Option<Result<Response<Body>, Rejection>> {
     let status = match reason {
-        PassiveReason::MonitoredPath | PassiveReason::MonitoredScrape => StatusCode::OK,
+        PassiveReason::MonitoredPath
+        | PassiveReason::MonitoredScrape
+        | PassiveReason::EndpointScrape => StatusCode::OK,
         PassiveReason::MonitorAgent | PassiveReason::ExemptCaller => {
             StatusCode::SERVICE_UNAVAILABLE
         }
@@ -60,10 +77,14 @@ pub(crate) fn dormant_response(
     if function.endpoints.is_empty() && function.live.start.progress().has_failed {
         return Some(Err(Rejection::StartFailed));
     }
-    let state = dormant_state(function)?;
+    let state = match (dormant_state(function), reason) {
+        (Some(state), _) => state,
+        (None, PassiveReason::EndpointScrape) => "awake",
+        (None, _) => return None,
+    };
 
     let text = match reason {
-        PassiveReason::MonitoredScrape => format!("# {state}\n"),
+        PassiveReason::MonitoredScrape | PassiveReason::EndpointScrape => format!("# {state}\n"),
         _ => format!("{state}\n"),
     };
     let mut response = Response::new(Body::full(text));

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use http::uri::{Authority, PathAndQuery};
 use http::{Request, StatusCode, Uri, header};
 use http_body_util::Full;
+use slimfaas_model::monitor::SCRAPE_HEADER;
 use slimfaas_model::net::address::Address;
 use slimfaas_model::net::network::is_metadata_address;
 use slimfaas_model::spec::UpstreamProtocol;
@@ -169,11 +170,13 @@ fn build_request(url: &Uri, origin: MetricsOrigin<'_>) -> http::Result<Request<F
         .header(header::USER_AGENT, "slimfaas-scaler")
         .header(header::CONNECTION, "close");
 
-    // Without agents, gateways know this one by its address. An opaque origin (RFC 6454) makes the
-    // request external.
     let request = match origin {
+        // Without agents, gateways know this one by its address. An opaque origin (RFC 6454) makes
+        // the request external.
         MetricsOrigin::Source(_) => request.header(header::ORIGIN, "null"),
-        MetricsOrigin::Pod(_) => request,
+        // A gateway on a node without an agent has no tag. The pod's agent then needs Prometheus'
+        // header to tell the scrape from use.
+        MetricsOrigin::Pod(_) => request.header(SCRAPE_HEADER, TIMEOUT.as_secs()),
     };
     request.body(Full::default())
 }
@@ -197,6 +200,19 @@ fn is_forbidden(ip: IpAddr, allows_loopback: bool) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_scrape_of_a_pod_looks_like_that_of_prometheus() {
+        let url = Uri::from_static("http://10.0.0.1:8080/metrics");
+
+        for (origin, expected) in [
+            (MetricsOrigin::Pod("orders-0"), true),
+            (MetricsOrigin::Source("broker"), false),
+        ] {
+            let request = build_request(&url, origin).unwrap();
+            assert_eq!(request.headers().contains_key(SCRAPE_HEADER), expected);
+        }
+    }
 
     #[test]
     fn forbids_addresses_that_trust_their_neighbors() {

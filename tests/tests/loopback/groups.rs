@@ -571,6 +571,7 @@ fn only_a_person_wakes_a_group_that_is_off() -> Result<()> {
 
     let rejection = send_call(&gateway, "web")?.answer()?;
     ensure!(rejection.status == 503 && rejection.text().contains("scheduled-off"));
+    ensure!(rejection.header("retry-after") == Some("3600"));
     ensure!(post(&gateway, "/wake-function/web?holdSeconds=60")? == 404);
     ensure!(post(&gateway, "/wake-function/web")? == 204);
     ensure!(post(&gateway, "/async-function/web/hello/you")? == 202);

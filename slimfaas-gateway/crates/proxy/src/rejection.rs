@@ -3,10 +3,12 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use chrono::{DateTime, Utc};
 use http::{HeaderValue, Response, StatusCode, header};
 use slimfaas_api::error::ProblemDetails;
 use slimfaas_config::plural::counted;
 use slimfaas_model::function::FunctionId;
+use slimfaas_model::scaling::schedule::{CalendarState, WakeMode};
 use slimfaas_registry::listing::Excess;
 
 use crate::budget::Exhausted;
@@ -17,6 +19,7 @@ const NO_TOKEN_EXISTS: &str = "\
     there is no valid token yet: put one of at least 32 characters into the file that \
     SlimFaas__AdminTokenFile names; on Kubernetes, the gateway's log says why it cannot use the \
     Secret slimfaas-admin";
+const BUTTON_HINT: &str = ", and a browser gets a page with a button that starts it";
 
 /// `Retry-After` for a failure that the next request may not encounter.
 const TRANSIENT_SECS: u64 = 1;
@@ -26,6 +29,8 @@ const BUSY_SECS: u64 = 5;
 const START_FAILED_SECS: u64 = 10;
 /// `Retry-After` while the storage is full.
 const STORAGE_FULL_SECS: u64 = 30;
+/// Longest `Retry-After` during `Off`, since the owner may start the function before its end.
+const OFF_SECS_MAX: u64 = 3600;
 
 /// The explanation of a 429 from a full store: what fills it, and how to free it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -225,10 +230,15 @@ pub enum Rejection {
     Paused,
     /// The function's schedule lets no call wake it at this time.
     #[error(
-        "the application is off by its schedule: its owner can start it with `slimfaas wake`, and \
-         during an OnClick period a browser gets a page with a button that starts it"
+        "the application is off by its schedule: its owner can start it with `slimfaas wake`{}",
+        if *.awaits_click { BUTTON_HINT } else { "" }
     )]
-    ScheduledOff,
+    ScheduledOff {
+        /// A visitor can start the function too.
+        awaits_click: bool,
+        /// The value of `Retry-After`.
+        retry_after_secs: u64,
+    },
     /// No slot of the function became free in time.
     #[error("the function's concurrency limit was reached for {after:?}")]
     SlotTimeout {
@@ -414,6 +424,24 @@ struct RejectionClass {
 }
 
 impl Rejection {
+    /// Rejects a call to a function that is off by its `calendar`.
+    pub fn scheduled_off(calendar: CalendarState, now: DateTime<Utc>) -> Self {
+        let awaits_click = calendar.mode == WakeMode::OnClick;
+        let retry_after_secs = match calendar.until {
+            // A visitor or a Job may start the function at any moment.
+            _ if awaits_click => START_FAILED_SECS,
+            Some(end) => {
+                let left = (end - now).to_std().unwrap_or_default();
+                (left.as_secs() + 1).min(OFF_SECS_MAX)
+            }
+            None => OFF_SECS_MAX,
+        };
+        Self::ScheduledOff {
+            awaits_click,
+            retry_after_secs,
+        }
+    }
+
     /// Returns the stable name, used as problem type and metric label.
     pub fn name(&self) -> &'static str {
         self.class().name
@@ -471,7 +499,9 @@ impl Rejection {
             }
             Self::CircularWait => ("circular-wait", 503, Client, Some(TRANSIENT_SECS)),
             Self::Paused => ("paused", 503, Client, Some(START_FAILED_SECS)),
-            Self::ScheduledOff => ("scheduled-off", 503, Client, Some(START_FAILED_SECS)),
+            Self::ScheduledOff {
+                retry_after_secs, ..
+            } => ("scheduled-off", 503, Client, Some(*retry_after_secs)),
             Self::StartFailed => ("start-failed", 503, Function, Some(START_FAILED_SECS)),
             Self::ConnectFailed => ("connect-failed", 503, Function, Some(TRANSIENT_SECS)),
             Self::ResponseTimeout { .. } => {
@@ -569,5 +599,30 @@ impl From<Exhausted> for Rejection {
 impl From<BufferRefusal> for Rejection {
     fn from(cause: BufferRefusal) -> Self {
         Self::BuffersFull(cause)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_off_asks_a_client_to_wait_for_the_end_of_its_period() {
+        for (mode, end, retry_after, has_button) in [
+            (WakeMode::Off, Some(600), "601", false),
+            (WakeMode::Off, Some(-5), "1", false),
+            (WakeMode::Off, Some(36_000), "3600", false),
+            (WakeMode::Off, None, "3600", false),
+            (WakeMode::OnClick, Some(600), "10", true),
+        ] {
+            let until = end.and_then(|seconds| DateTime::from_timestamp(seconds, 0));
+            let calendar = CalendarState { mode, until };
+
+            let rejection = Rejection::scheduled_off(calendar, DateTime::UNIX_EPOCH);
+
+            assert_eq!(rejection.to_string().contains("button"), has_button);
+            let response = rejection.into_response::<Bytes>();
+            assert_eq!(response.headers()[header::RETRY_AFTER], retry_after);
+        }
     }
 }

@@ -164,16 +164,20 @@ pub(super) async fn for_visitor(api: &Api, function: &Function) -> Result<(), Re
             let members = api.registry.view().with_group(id);
             return wake_members(api, &members, None).await.map_err(|error| {
                 tracing::warn!(%error, function = %id, "failed to wake for a visitor; it stays off");
-                Rejection::ScheduledOff
+                scheduled_off(function)
             });
         }
         tokio::time::sleep(ClickLimit::INTERVAL).await;
     }
 
     if function.live.decision().is_off() {
-        return Err(Rejection::ScheduledOff);
+        return Err(scheduled_off(function));
     }
     Ok(())
+}
+
+fn scheduled_off(function: &Function) -> Rejection {
+    Rejection::scheduled_off(function.live.decision().calendar, clock::utc())
 }
 
 pub(super) async fn sleep(

@@ -229,7 +229,7 @@ impl SyncCall {
                 connection.abort();
                 std::future::pending().await
             }
-            Err(ForwardFailure::Final(rejection @ Rejection::ScheduledOff))
+            Err(ForwardFailure::Final(rejection @ Rejection::ScheduledOff { .. }))
                 if self.is_scheduled_page && waiting_page::exists(self.authorized.function()) =>
             {
                 let function = self.authorized.function();

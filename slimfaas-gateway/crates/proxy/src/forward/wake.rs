@@ -242,10 +242,11 @@ pub(super) fn check_wakeable(
     if function.spec.pause == Some(Pause::Stopped) {
         return Err(Rejection::Paused);
     }
-    if function.live.decision().is_off()
+    let decision = function.live.decision();
+    if decision.is_off()
         && !caller.is_some_and(|caller| recent_caller::may_need_no_click(caller, function))
     {
-        return Err(Rejection::ScheduledOff);
+        return Err(Rejection::scheduled_off(decision.calendar, clock::utc()));
     }
     Ok(())
 }

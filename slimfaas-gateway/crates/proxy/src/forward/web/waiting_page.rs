@@ -101,13 +101,13 @@ pub(crate) fn from_rejection(
             text: "This page will try again in a few seconds.".to_owned(),
             reload_secs: FAILED_RELOAD_SECS,
         },
-        Rejection::ScheduledOff if decision.awaits_click() => PageContent {
+        Rejection::ScheduledOff { .. } if decision.awaits_click() => PageContent {
             state: ON_CLICK,
             title: "The application is asleep",
             text: "At this time, it runs only when you ask for it.".to_owned(),
             reload_secs: FAILED_RELOAD_SECS,
         },
-        Rejection::ScheduledOff => PageContent {
+        Rejection::ScheduledOff { .. } => PageContent {
             state: "off",
             title: "The application is off",
             text: "It is outside of its scheduled hours. Its owner can start it.".to_owned(),

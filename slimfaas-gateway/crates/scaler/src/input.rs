@@ -38,6 +38,11 @@ const WALL_CLOCK_RECHECK: Duration = Duration::from_secs(15 * 60);
 /// after each start of a gateway or a pod, and a forced stop would then lose connections needlessly.
 const SWITCH_WAIT: Duration = Duration::from_secs(20);
 
+/// Time for which a [`ReleaseSeries`] starts its group, in seconds.
+const RELEASE_SERIES_SECONDS_MAX: i64 = 3600;
+/// Pause that ends a [`ReleaseSeries`], in seconds. GitOps tools repeat a sync sooner.
+const RELEASE_PAUSE_SECONDS: i64 = 15 * 60;
+
 /// One moment, on both clocks.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Moment {
@@ -69,6 +74,7 @@ pub(crate) struct TrackedFunction {
     pub(crate) switch_blocked_since: Option<DateTime<Utc>>,
     observed_mode: Option<ObservedMode>,
     rollout_ended_at: Option<Tick>,
+    release_series: Option<ReleaseSeries>,
     first_seen: Tick,
     dependent_start: Option<DependentStart>,
     schedule: Option<CachedSchedule>,
@@ -118,6 +124,16 @@ struct ObservedMode {
     serves_job_or_hold: bool,
     /// The last change of either; [`Tick::NEVER`] if that was before this gateway saw the function.
     since: Tick,
+}
+
+/// The Jobs of releases that follow each other during `Off`. They count as one release, so that a
+/// tool that keeps recreating a hook cannot hold the group up all night. Times are Unix seconds.
+#[derive(Clone, Copy)]
+struct ReleaseSeries {
+    /// Creation of the first Job.
+    began_at: i64,
+    /// End of the last Job; `None` while it runs.
+    ended_at: Option<i64>,
 }
 
 /// An inactivity timeout with its origin. The greatest one among its members applies to a group.
@@ -171,6 +187,7 @@ impl TrackedFunction {
             switch_blocked_since: None,
             observed_mode: None,
             rollout_ended_at: None,
+            release_series: None,
             first_seen: now,
             dependent_start: None,
             schedule: None,
@@ -257,6 +274,7 @@ impl TrackedFunction {
             _ => function.workload.daily_job.is_some(),
         };
         self.observe_mode(mode, serves_job_or_hold, tick);
+        self.observe_release_job(mode, now.utc.timestamp());
 
         let frozen = if function.plan.sleep.freezes {
             Some(function.live.freezing.track_pods(&function.pods, tick))
@@ -455,6 +473,29 @@ impl TrackedFunction {
         }
     }
 
+    fn observe_release_job(&mut self, mode: WakeMode, now: i64) {
+        if mode != WakeMode::Off {
+            self.release_series = None;
+            return;
+        }
+        let Some(job) = &self.function.workload.release_job else {
+            if let Some(series) = &mut self.release_series {
+                series.ended_at = series.ended_at.or(Some(now));
+            }
+            return;
+        };
+
+        let continued = self.release_series.filter(|series| {
+            series
+                .ended_at
+                .is_none_or(|end| now - end < RELEASE_PAUSE_SECONDS)
+        });
+        self.release_series = Some(ReleaseSeries {
+            began_at: continued.map_or(job.created_at, |series| series.began_at),
+            ended_at: None,
+        });
+    }
+
     /// Returns whether the function's hold, or a Job or hold that it serves, wakes a dependency that is off by `mode`.
     pub(crate) fn overrules(&self, mode: WakeMode) -> bool {
         self.observed_mode.is_some_and(|observed| {
@@ -470,6 +511,15 @@ impl TrackedFunction {
             && observed.mode.is_off()
         {
             self.expire_uses_while_off(input, observed, tick);
+        }
+
+        // A later Job of the series only delays the stop, like any other.
+        if let Some(series) = self.release_series
+            && let Some(job) = &self.function.workload.release_job
+            && now.utc.timestamp() - series.began_at < RELEASE_SERIES_SECONDS_MAX
+        {
+            let reason = Reason::RunningJob(Arc::clone(&job.name));
+            input.uses.add_ongoing(reason);
         }
 
         // A sleep that is older than this gateway may have followed a request that it never saw.

@@ -9,7 +9,7 @@ use slimfaas_kube_objects::workload::Workload;
 use slimfaas_kube_objects::workload::record::{NamespaceRecords, ObjectRecord};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::scaling::group::GroupId;
-use slimfaas_model::scaling::workload::{RecordedSleep, Rollout, WorkloadState};
+use slimfaas_model::scaling::workload::{RecordedSleep, ReleaseJob, Rollout, WorkloadState};
 use slimfaas_model::spec::FunctionSpec;
 
 use super::Index;
@@ -113,6 +113,7 @@ pub(crate) enum WriteSubject {
 pub(crate) struct GroupJobs {
     pub(crate) running: Option<Arc<str>>,
     pub(crate) daily: Option<Arc<str>>,
+    pub(crate) release: Option<ReleaseJob>,
     pub(crate) stuck: Option<Arc<str>>,
     pub(crate) skipped: Vec<Arc<str>>,
 }
@@ -172,6 +173,7 @@ pub(super) fn workload_state(
         terminating_until,
         running_job: jobs.running,
         daily_job: jobs.daily,
+        release_job: jobs.release,
         stuck_job: jobs.stuck,
         skipped_cron_jobs: jobs.skipped,
         unmanaged_owners: unmanaged_owners.cloned().unwrap_or_default(),

@@ -21,6 +21,7 @@ use slimfaas_kube_objects::workload::writers::Declarations;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::scaling::group::{GroupId, GroupPhase};
 use slimfaas_model::scaling::schedule::{CalendarState, Schedule, WakeMode};
+use slimfaas_model::scaling::workload::ReleaseJob;
 use slimfaas_model::time::cron_job::CronJobTiming;
 
 use crate::record_rules::{Echo, RecordAction, SleepObject};
@@ -37,6 +38,9 @@ const REPORT_DELAY_SECONDS: i64 = 2;
 /// Time for which a Job without a running pod still counts as running, in seconds. Its next pod may
 /// be starting. The back-off of a crash loop soon exceeds this.
 const POD_GAP_SECONDS: i64 = 60;
+
+/// The annotations that make a Job a step of a release.
+const HOOKS: [&str; 2] = ["helm.sh/hook", "argocd.argoproj.io/hook"];
 
 /// A Job that is neither finished nor suspended.
 pub(crate) struct UnfinishedJob {
@@ -76,6 +80,7 @@ pub(crate) struct BatchObject {
     created_at: i64,
     annotations: BTreeMap<String, String>,
     is_infrastructure: bool,
+    is_hook: bool,
 }
 
 impl BatchObject {
@@ -96,6 +101,20 @@ impl BatchObject {
                 .map_or(0, |time| time.0.as_second()),
             annotations: annotations::relevant(&pod.annotations.unwrap_or_default()),
             is_infrastructure: annotations::is_infrastructure(&pod.labels.unwrap_or_default()),
+            is_hook: HOOKS
+                .iter()
+                .any(|key| object.annotations().contains_key(*key)),
+        })
+    }
+
+    /// Describes a Job, if it is a step of a release.
+    pub(crate) fn as_release_job(&self) -> Option<ReleaseJob> {
+        if !self.is_hook {
+            return None;
+        }
+        Some(ReleaseJob {
+            created_at: self.created_at,
+            name: Arc::clone(&self.id.name),
         })
     }
 
@@ -555,6 +574,25 @@ mod tests {
             let job = BatchObject::of_unfinished_job(&decoded(&object));
             let group = job.and_then(|job| job.group(&namespace));
             assert_eq!(group.is_some(), expected, "{spec} {condition}");
+        }
+    }
+
+    #[test]
+    fn only_a_hook_is_the_job_of_a_release() {
+        for (annotations, expected) in [
+            (json!({"helm.sh/hook": "pre-upgrade"}), true),
+            (json!({"argocd.argoproj.io/hook": "PreSync"}), true),
+            (json!({"meta.helm.sh/release-name": "shop"}), false),
+        ] {
+            let object = json!({
+                "metadata": {
+                    "uid": "u", "namespace": "shop", "name": "migrate", "annotations": annotations,
+                },
+                "spec": {},
+            });
+
+            let job = BatchObject::of_unfinished_job(&decoded(&object)).unwrap();
+            assert_eq!(job.as_release_job().is_some(), expected, "{object}");
         }
     }
 

@@ -512,6 +512,7 @@ impl SleepReconciler {
                 continue;
             }
             jobs.running = Some(Arc::clone(&job.id.name));
+            jobs.release = jobs.release.take().max(job.as_release_job());
 
             let owner = job
                 .controller

@@ -55,6 +55,8 @@ pub struct WorkloadState {
     pub running_job: Option<Arc<str>>,
     /// Name of such a Job whose CronJob is due at most once a day. It wakes the group.
     pub daily_job: Option<Arc<str>>,
+    /// The latest such Job that is a hook of a release. It wakes the group during `Off`.
+    pub release_job: Option<ReleaseJob>,
     /// Name of any other unfinished Job of the group, such as one whose image is missing.
     pub stuck_job: Option<Arc<str>>,
     /// Names of the group's CronJobs that have missed a run in their present suspension.
@@ -100,6 +102,15 @@ impl WorkloadState {
             operated.has_assigned_roles && pods.is_some_and(Vec::is_empty)
         })
     }
+}
+
+/// A Job that Helm or Argo CD runs as a hook, such as a migration. A later one is greater.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ReleaseJob {
+    /// Time of its creation, in Unix seconds.
+    pub created_at: i64,
+    /// Name of the Job.
+    pub name: Arc<str>,
 }
 
 /// The steps from a request for replicas until other workloads can use them, in order.

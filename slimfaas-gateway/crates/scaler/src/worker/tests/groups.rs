@@ -6,7 +6,7 @@ use slimfaas_model::plan::{PodDrain, ScaleToZero, SleepMethod};
 use slimfaas_model::scaling::group::{EXTENDED_GRACE_PERIOD, GroupPhase, RunMode};
 use slimfaas_model::scaling::schedule::{Period, ScheduleEntry, ScheduleOverrides, WakeMode};
 use slimfaas_model::scaling::workload::WakeStep;
-use slimfaas_model::scaling::workload::{RecordedSleep, Rollout};
+use slimfaas_model::scaling::workload::{RecordedSleep, ReleaseJob, Rollout};
 use slimfaas_model::spec::Pause;
 use slimfaas_registry::usage::QueueCounts;
 
@@ -669,6 +669,66 @@ async fn no_job_wakes_a_group_during_off_or_without_a_call() {
         }
         running.check_group(GroupPhase::Asleep, &[]);
     }
+}
+
+/// Runs a hook that was created `age` seconds ago for a minute, during `Off`. Returns whether the
+/// group has started for it. `began` is the start of the test.
+async fn starts_for_hook(running: &Running, began: Instant, age: i64) -> bool {
+    const MEMBERS: &[&str] = &["api", "db", "web"];
+
+    let wall_start: DateTime<Utc> = WALL_START.parse().unwrap();
+    let now = wall_start + clock::now().duration_since(began);
+    let migrating = WorkloadState {
+        running_job: Some("migrate".into()),
+        release_job: Some(ReleaseJob {
+            created_at: now.timestamp() - age,
+            name: "migrate".into(),
+        }),
+        ..WorkloadState::default()
+    };
+    for name in MEMBERS {
+        running.set_state(name, migrating.clone());
+    }
+    pass_seconds(1).await;
+
+    let has_started = running.orchestrator.requested("db") > 0;
+    if has_started {
+        let db = running.orchestrator.function("db");
+        assert!(!db.live.decision().is_off(), "the Job's calls may wait");
+        running.become_ready(MEMBERS).await;
+    }
+    pass_seconds(60).await;
+
+    for name in MEMBERS {
+        running.set_state(name, WorkloadState::default());
+    }
+    pass_seconds(10).await;
+    running.check_group(GroupPhase::Asleep, &[]);
+    has_started
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_hook_starts_its_group_during_off_unless_it_keeps_coming_back() {
+    let began = clock::now();
+    let running = woken(&[("db", member_in_mode(WakeMode::Off))]).await;
+    running.check_group(GroupPhase::Asleep, &[]);
+
+    // One run begins about every eleven minutes.
+    for run in 0..12 {
+        assert_eq!(starts_for_hook(&running, began, 0).await, run < 6, "{run}");
+        pass_seconds(600).await;
+    }
+
+    pass_seconds(600).await;
+    assert!(starts_for_hook(&running, began, 0).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_old_hook_does_not_start_its_group_after_a_restart_of_the_gateways() {
+    let began = clock::now();
+    let running = woken(&[("db", member_in_mode(WakeMode::Off))]).await;
+
+    assert!(!starts_for_hook(&running, began, 2 * 3600).await);
 }
 
 #[tokio::test(start_paused = true)]

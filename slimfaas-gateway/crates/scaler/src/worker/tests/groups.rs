@@ -671,7 +671,7 @@ async fn no_job_wakes_a_group_during_off_or_without_a_call() {
     }
 }
 
-/// Runs a hook that was created `age` seconds ago for a minute, during `Off`. Returns whether the
+/// Runs a hook that was created `age` seconds ago for two minutes, during `Off`. Returns whether the
 /// group has started for it. `began` is the start of the test.
 async fn starts_for_hook(running: &Running, began: Instant, age: i64) -> bool {
     const MEMBERS: &[&str] = &["api", "db", "web"];
@@ -697,7 +697,7 @@ async fn starts_for_hook(running: &Running, began: Instant, age: i64) -> bool {
         assert!(!db.live.decision().is_off(), "the Job's calls may wait");
         running.become_ready(MEMBERS).await;
     }
-    pass_seconds(60).await;
+    pass_seconds(120).await;
 
     for name in MEMBERS {
         running.set_state(name, WorkloadState::default());
@@ -716,7 +716,7 @@ async fn a_hook_starts_its_group_during_off_unless_it_keeps_coming_back() {
     // One run begins about every eleven minutes.
     for run in 0..12 {
         assert_eq!(starts_for_hook(&running, began, 0).await, run < 6, "{run}");
-        pass_seconds(600).await;
+        pass_seconds(540).await;
     }
 
     pass_seconds(600).await;

@@ -36,6 +36,7 @@ mod loopback {
     mod limits;
     mod local;
     mod malformed;
+    mod members;
     mod monitoring;
     mod names;
     mod no_store;

@@ -439,7 +439,7 @@ impl Installation {
         })
     }
 
-    fn address(&self, port: Port) -> SocketAddr {
+    pub fn address(&self, port: Port) -> SocketAddr {
         match port {
             Port::Gateway => self.gateway.address,
             Port::Dashboard => self.gateway.dashboard,

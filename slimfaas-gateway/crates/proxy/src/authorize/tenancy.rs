@@ -91,7 +91,8 @@ impl Tenancy {
         !self.is_cluster_wide() || caller.is_some_and(|pod| self.is_monitor(pod))
     }
 
-    fn is_monitor(&self, pod: &PeerPod) -> bool {
+    /// Returns whether `SlimFaas__MonitoringCallers` lists a trusted pod.
+    pub(crate) fn is_monitor(&self, pod: &PeerPod) -> bool {
         let mut monitors = self.monitors.iter();
         pod.trust == Trust::Trusted
             && monitors.any(|monitor| monitor.selects(&pod.workload.namespace, &pod.workload.name))

@@ -361,10 +361,7 @@ fn passive_reason(
     }
 
     // A Service without a selector has no other endpoints, so its scrapes are forwarded.
-    if connection.pod_client().is_some()
-        && is_scrape()
-        && no_wake::names_endpoint(headers, connection.local_port())
-    {
+    if connection.pod_client().is_some() && is_scrape() && scrapes_endpoint(connection, head) {
         return Some(PassiveReason::EndpointScrape);
     }
 
@@ -383,6 +380,17 @@ fn passive_reason(
         }
         _ => listed,
     }
+}
+
+/// Returns whether a monitor scrapes the gateway as one of a Service's endpoints. The headers alone
+/// prove nothing: a proxy may copy a client's into a login check, which a 200 would pass.
+fn scrapes_endpoint(connection: &Connection, head: &request::Parts) -> bool {
+    let tenancy = &connection.gateway().tenancy;
+    no_wake::names_endpoint(&head.headers, connection.local_port())
+        && !headers::is_forwarded(&head.headers)
+        && connection
+            .peer_pod()
+            .is_some_and(|pod| tenancy.is_monitor(&pod))
 }
 
 /// Redirects a browser from `/function/name` to `/function/name/`.

@@ -50,8 +50,8 @@ pub(crate) fn monitor_reason<'a>(
     }
 }
 
-/// Returns whether a request names the gateway's `port` for a Service as its host. Only a client
-/// that reads the Service's EndpointSlices knows that port.
+/// Returns whether a request names the gateway's `port` for a Service as its host, as a client
+/// does that reads the Service's EndpointSlices.
 pub(crate) fn names_endpoint(headers: &HeaderMap, port: u16) -> bool {
     headers
         .get(header::HOST)

@@ -374,7 +374,11 @@ impl Installation {
     pub fn deploy_sleeping(&self, name: &str, rules: Rules) -> Result<()> {
         let mut annotations = rules.annotations();
         annotations["SlimFaas/ReplicasMin"] = json!("0");
+        self.deploy(name, annotations)
+    }
 
+    /// Deploys a function, which has one replica unless its `SlimFaas/ReplicasMin` is 0.
+    pub fn deploy(&self, name: &str, annotations: Value) -> Result<()> {
         let function = deployment(name, &self.backend, annotations);
         self.api.add_object("deployments", function);
         self.wait_for_status(name, |status| status.status == 200)

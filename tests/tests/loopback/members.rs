@@ -3,14 +3,56 @@
 
 use std::time::Duration;
 
-use anyhow::Result;
-use serde_json::json;
+use anyhow::{Context, Result};
+use serde_json::{Value, json};
 use slimfaas_tests::access::{Caller, Installation, Port, Role, Rules};
-use slimfaas_tests::wait::wait_until;
+use slimfaas_tests::wait::{Wait, wait_until};
 
 use super::client::Connection;
 
 const TIMEOUT: Duration = Duration::from_secs(180);
+
+/// Returns the reasons for which the group `shop` is up.
+fn reasons(installation: &Installation) -> Result<String> {
+    let answer = installation.administer("GET /status-group/shop")?;
+    let group: Value = serde_json::from_slice(&answer.body)?;
+    Ok(group["Reasons"].to_string())
+}
+
+fn wait_for_reason(installation: &Installation, reason: &str) -> Result<()> {
+    Wait::new(reason, TIMEOUT)
+        .retrying_errors()
+        .until(|| Ok(reasons(installation)?.contains(reason)))
+        .with_context(|| format!("{:?}", reasons(installation)))
+}
+
+#[test]
+fn a_members_call_on_a_route_is_use_only_while_it_lasts() -> Result<()> {
+    const CALL: &str = "GET /function/app/";
+    const HOST: &str = "Host: slimfaas\r\n";
+
+    let installation = Installation::start_with(json!({"SlimFaas/Group": "shop"}))?;
+    wait_for_reason(&installation, "No request yet")?;
+
+    // The fake API server scales nothing, so the pause keeps calls from waiting for a start of `web`.
+    let web = json!({
+        "SlimFaas/Group": "shop", "SlimFaas/ReplicasMin": "0", "SlimFaas/Paused": "Stopped",
+    });
+    installation.deploy("web", web)?;
+
+    let held = format!("{HOST}X-Fail: 1\r\n\r\n");
+    let mut call = installation.begin(Caller::Web, Port::Gateway, Role::Anonymous, CALL, &held)?;
+    wait_for_reason(&installation, "app is busy: 1 request in flight")?;
+    installation.failures.open();
+    call.answer()?;
+
+    assert_eq!(installation.send(Caller::Web, CALL, HOST)?.status, 200);
+    let after_member = reasons(&installation)?;
+    assert!(!after_member.contains("Last request"), "{after_member}");
+
+    assert_eq!(installation.send(Caller::Worker, CALL, HOST)?.status, 200);
+    wait_for_reason(&installation, "Last request")
+}
 
 #[test]
 fn only_a_monitor_gets_an_empty_scrape_of_the_gateways_endpoint() -> Result<()> {

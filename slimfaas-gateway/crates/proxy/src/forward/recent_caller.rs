@@ -1,5 +1,6 @@
 //! Records which Jobs and functions call a function through the gateways, as node agents do for
-//! direct connections. The scaler decides which of these calls count during `OnClick`.
+//! direct connections. The scaler decides which of these calls count during `OnClick`. Those of
+//! members order the stop of their group.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -7,6 +8,7 @@ use std::time::Duration;
 
 use slimfaas_model::access::caller::Caller;
 use slimfaas_model::function::FunctionId;
+use slimfaas_model::plan::ScaleToZero;
 use slimfaas_model::scaling::schedule::WakeMode;
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_registry::PeerPod;
@@ -77,6 +79,57 @@ fn look_up_and_record(connection: &Connection, target: &Function, now: Tick) -> 
         },
         expires_at: now + RENEWAL_INTERVAL,
     }
+}
+
+/// Records a member's call on a route for the stop order, if that order is all that the call needs.
+/// Returns whether it has, in which case the call must not restart the inactivity timeout.
+pub(super) fn record_for_stop_order(connection: &Connection, target: &Function, now: Tick) -> bool {
+    // Only a call that restarts the timeout cancels a stop, ends a freeze, or adds replicas.
+    let needs_scaler = !target.live.decision().wants_replicas()
+        || target.plan.sleep.freezes
+        || target.plan.load.demand_max.is_some();
+    if needs_scaler {
+        return false;
+    }
+    let Some(caller) = member_that_stops(connection, target) else {
+        return false;
+    };
+
+    let mut last = connection.last_caller_lookup.borrow_mut();
+    if !last.as_ref().is_some_and(|last| last.covers(target, now)) {
+        publish(connection, &caller, target);
+        *last = Some(CallerLookup {
+            target: Some(Arc::clone(&target.live)),
+            expires_at: now + RENEWAL_INTERVAL,
+        });
+    }
+    true
+}
+
+/// Returns the caller if it stops with the group of `target`. The calls of a member that keeps its
+/// pods may be the only sign of its visitors. So may those of a local process, which no agent sees.
+fn member_that_stops(connection: &Connection, target: &Function) -> Option<FunctionId> {
+    let gateway = connection.gateway();
+    if gateway.origin_policy.is_local_mode() {
+        return None;
+    }
+    let Caller::Pod { workload, .. } = connection.presumed_caller() else {
+        return None;
+    };
+
+    let view = gateway.registry.view();
+    let caller = view.function(&workload)?;
+    let sleep = caller.plan.sleep;
+    let keeps_pods = sleep.has_minimum
+        || sleep.freezes
+        || matches!(
+            sleep.scale_to_zero,
+            ScaleToZero::Harmful | ScaleToZero::WhenForced
+        );
+    if keeps_pods || !caller.shares_group_with(target) {
+        return None;
+    }
+    Some(workload)
 }
 
 /// Records a call for as long as it lasts, also for gateways that start meanwhile.

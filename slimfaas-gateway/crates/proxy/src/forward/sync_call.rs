@@ -66,6 +66,11 @@ pub(crate) async fn serve(
         if let Some(response) = no_wake::dormant_response(function, reason) {
             return outcome.answer_or_reject(response);
         }
+    } else if function.spec.group.is_some()
+        && recent_caller::record_for_stop_order(&connection, function, Tick::of(outcome.started))
+    {
+        // The call is not passive, so it keeps the group up while it waits or is in flight.
+        outcome.attribute_without_waking(function);
     } else {
         waking_request::record(&connection, function, || {
             describe_http(&head.method, call.path.as_str(), user_agent(&head))

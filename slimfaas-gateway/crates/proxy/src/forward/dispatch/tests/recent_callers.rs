@@ -8,7 +8,7 @@ use slimfaas_registry::PeerPod;
 use slimfaas_registry::waits::RENEWAL_INTERVAL;
 
 use super::*;
-use crate::forward::recent_caller::record_if_due;
+use crate::forward::recent_caller::{record_for_stop_order, record_if_due};
 
 fn job() -> FunctionId {
     FunctionId::new("shop", "migrate")
@@ -102,5 +102,67 @@ async fn each_view_knows_whether_a_schedule_has_an_on_click_period() {
         put_pods(&registry, spec, &["pod"], 1);
 
         assert_eq!(registry.view().has_on_click_period(), expected, "{mode}");
+    }
+}
+
+/// Takes every caller for a pod of `web`.
+struct WebPod;
+
+impl CallerIndex for WebPod {
+    fn identify(&self, _: SocketAddr, _: SocketAddr) -> BoxFuture<'_, Caller> {
+        Box::pin(std::future::ready(Caller::Outside))
+    }
+
+    fn identify_now(&self, _: SocketAddr) -> Option<Caller> {
+        Some(Caller::Pod {
+            workload: FunctionId::new("shop", "web"),
+            trust: Trust::Trusted,
+        })
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_members_call_only_orders_the_stop_unless_it_needs_the_scaler() {
+    let member = FunctionSpec {
+        group: Some("shop".into()),
+        ..FunctionSpec::default()
+    };
+    let with_minimum = FunctionSpec {
+        replicas_min: 1,
+        ..member.clone()
+    };
+    let freezing = FunctionSpec {
+        freeze_for: Some(Duration::from_secs(600)),
+        ..member.clone()
+    };
+    let outsider = FunctionSpec::default();
+
+    for (case, caller, target, replicas, expected) in [
+        ("two members", &member, &member, 1, true),
+        ("the target stops", &member, &member, 0, false),
+        ("the target freezes", &member, &freezing, 1, false),
+        ("the caller freezes", &freezing, &member, 1, false),
+        ("the caller stays up", &with_minimum, &member, 1, false),
+        ("the caller is no member", &outsider, &member, 1, false),
+    ] {
+        let registry = Registry::new("shop");
+        put_named(&registry, "web", caller.clone(), &["web"], 1);
+        let target = put_pods(&registry, target.clone(), &["pod"], 1);
+        target.live.publish_decision(Decision {
+            replicas,
+            ..Decision::default()
+        });
+        let gateway = Gateway {
+            callers: Arc::new(WebPod),
+            ..gateway(&registry)
+        };
+        let (_trigger, drain) = drain::channel();
+        let connection = connect(gateway, drain).await;
+
+        let is_recorded = record_for_stop_order(&connection, &target, Tick::of(clock::now()));
+
+        assert_eq!(is_recorded, expected, "{case}");
+        let callers = target.live.direct.retain_members(|_| true);
+        assert_eq!(callers.contains("web"), expected, "{case}");
     }
 }

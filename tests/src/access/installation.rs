@@ -360,6 +360,10 @@ impl Installation {
         })
     }
 
+    pub fn add_job(&self, job: Value) {
+        self.api.add_object("jobs", job);
+    }
+
     pub fn remove_function(&self, name: &str) -> Result<()> {
         self.api.delete("deployments", name);
         self.wait_for_status(name, |status| status.status == 404)

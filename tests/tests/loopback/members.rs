@@ -95,3 +95,26 @@ fn only_a_monitor_gets_an_empty_scrape_of_the_gateways_endpoint() -> Result<()> 
     }
     Ok(())
 }
+
+#[test]
+fn the_job_of_a_hook_is_use_during_off() -> Result<()> {
+    let installation = Installation::start()?;
+    let off = json!({"TimeZoneID": "UTC", "Periods": [{"Mode": "Off"}]});
+    let db = json!({"SlimFaas/Group": "shop", "SlimFaas/Schedule": off.to_string()});
+    installation.deploy("db", db)?;
+
+    // With this time, the Job counts as new for as long as the test takes.
+    let metadata = json!({
+        "name": "migrate", "namespace": "demo", "uid": "migrate",
+        "creationTimestamp": "2100-01-01T00:00:00Z",
+        "annotations": {"helm.sh/hook": "pre-upgrade"},
+    });
+    let template = json!({
+        "metadata": {"annotations": {"SlimFaas/Group": "shop"}},
+        "spec": {"containers": [{"name": "c"}]},
+    });
+    installation.add_job(json!({"metadata": metadata, "spec": {"template": template}}));
+
+    // Any other Job only delays the stop, which reads "Stays up because".
+    wait_for_reason(&installation, "Up because the Job migrate is unfinished")
+}

@@ -285,7 +285,8 @@ pub enum Reason {
     MemberUp(FunctionId),
     /// The group is not in use, and this other member has to stop first.
     StopsAfter(FunctionId),
-    /// The group is not in use, and the Job of this name has to end first.
+    /// The group is not in use, and the Job of this name has to end first. During `Off`, the Job
+    /// of a release's hook is a use too.
     RunningJob(Arc<str>),
     /// The group is not in use, and the Job of this name has no running pod.
     StuckJob(Arc<str>),

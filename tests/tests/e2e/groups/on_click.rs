@@ -8,6 +8,7 @@ use slimfaas_tests::http1::{Answer, Connection};
 use slimfaas_tests::tools;
 
 use super::application::{Application, IDLE};
+use super::cron::OFF;
 use super::installation::create_namespace;
 use super::shop::POSTGRES;
 use super::tabs::{NAVIGATION, ON_CLICK, PRESS, ensure_pressed};
@@ -65,12 +66,9 @@ pub(super) fn a_helm_upgrade_runs_its_migration(app: &Application<'_>) -> Result
     app.deploy(&[POSTGRES])?;
     helm::release(app.fixture, SETTINGS, &[])?;
     app.form_group(IDLE)?;
-    app.annotate(&[ON_CLICK])?;
-    app.wait_asleep()?;
-    app.form_group(LONG_IDLE)?;
 
     // The Job connects at once, does not retry, and outlasts any grace period of the wake.
-    let migration = "--command=create table orders (); select pg_sleep(20)";
+    let migration = "--command=create table if not exists orders (); select pg_sleep(20)";
     let command = ["psql", "--host=postgres", "--username=postgres", migration];
     let container = json!({"name": "migrate", "image": "host", "command": command});
     let mut pod = json!({"restartPolicy": "Never", "containers": [container]});
@@ -83,8 +81,16 @@ pub(super) fn a_helm_upgrade_runs_its_migration(app: &Application<'_>) -> Result
         "spec": {"backoffLimit": 0, "template": {"spec": pod}},
     });
 
-    helm::release(app.fixture, &format!("{SETTINGS}\n---\n{job}"), &[])?;
-    app.wait_asleep()
+    // During `Off`, the start for a hook lasts for a whole timeout, like that for any release.
+    for (schedule, timeout) in [(OFF, IDLE), (ON_CLICK, LONG_IDLE)] {
+        app.annotate(&[schedule])?;
+        app.wait_asleep()?;
+        app.form_group(timeout)?;
+
+        helm::release(app.fixture, &format!("{SETTINGS}\n---\n{job}"), &[])?;
+        app.wait_asleep()?;
+    }
+    Ok(())
 }
 
 pub(super) fn a_visitor_passes_a_login_check(app: &Application<'_>) -> Result<()> {

@@ -2,7 +2,8 @@
 //! uninstallation, and the `dropped` ones before an upgrade. This needs no running gateway.
 //!
 //! Tenants can write the records, so the `schedule` shares a fixed time among the namespaces. One
-//! that needs more keeps its records, and is reported. Only the gateways' own can fail a restore.
+//! that needs more keeps its records, and is reported. No single one but the gateways' own can fail
+//! a restore. If there are too many for that time, it fails, and the next one continues.
 
 mod dropped;
 mod pass;
@@ -37,7 +38,7 @@ use self::dropped::{
     DroppedWorkloads, MetadataByNamespace, default_config, installed_config, may_sleep,
 };
 use self::pass::{RestorePass, describe_failure};
-use self::schedule::{CONCURRENCY, NamespaceRank, ProblemsByNamespace};
+use self::schedule::{CONCURRENCY, NamespaceRank, ScheduleOutcome};
 use crate::patches::patch_params;
 use crate::slice_owner::SliceOwner;
 use crate::status;
@@ -72,7 +73,8 @@ pub type NamespaceNames = BTreeSet<Arc<str>>;
 /// namespaces that were not restored.
 ///
 /// # Errors
-/// Fails if the API server is unavailable, or the gateways' own namespace was not restored.
+/// Fails if the API server is unavailable, the gateways' own namespace was not restored, or the
+/// time has ended before each namespace has had its turn.
 pub async fn run(
     client: Client,
     config: &Config,
@@ -85,8 +87,8 @@ pub async fn run(
     restorer.mark_gateways(Some(UninstallMarker::All)).await?;
 
     let kinds = restorer.all_kinds();
-    let unrestored = restorer.restore(&all, &served, |_| &kinds).await;
-    restorer.finish(unrestored, &all).await
+    let outcome = restorer.restore(&all, &served, |_| &kinds).await;
+    restorer.finish(outcome, &all).await
 }
 
 /// Like [`run`], with the options of the gateways in `namespace`. If none of them is ready, it also
@@ -250,8 +252,8 @@ pub async fn run_before_upgrade(
             kinds.as_slice()
         }
     };
-    let unrestored = restorer.restore(&affected, &served, kinds_in).await;
-    restorer.finish(unrestored, &dropped.namespaces).await
+    let outcome = restorer.restore(&affected, &served, kinds_in).await;
+    restorer.finish(outcome, &dropped.namespaces).await
 }
 
 struct Restorer<'a> {
@@ -374,7 +376,7 @@ impl<'a> Restorer<'a> {
         namespaces: &NamespaceNames,
         served: &MetadataByNamespace,
         kinds_in: impl Fn(&str) -> &'k [SleepKind],
-    ) -> ProblemsByNamespace {
+    ) -> ScheduleOutcome {
         let own = self.config.namespace.as_str();
         let rank_of = |name: &str| {
             if name == own {
@@ -397,23 +399,31 @@ impl<'a> Restorer<'a> {
         .await
     }
 
-    /// Reports the `unrestored` namespaces, and removes the status from those that are `dropped`.
+    /// Reports the unrestored namespaces, and removes the status from those that are `dropped`.
     async fn finish(
         &self,
-        unrestored: ProblemsByNamespace,
+        outcome: ScheduleOutcome,
         dropped: &NamespaceNames,
     ) -> Result<NamespaceNames, RestoreError> {
-        for (namespace, problems) in &unrestored {
+        for (namespace, problems) in &outcome.unrestored {
             for problem in problems {
                 (self.report)(&format!("gave up in {namespace}: {problem}"));
             }
         }
 
         let own = self.config.namespace.as_str();
-        let unrestored: NamespaceNames = unrestored.into_keys().collect();
+        let unrestored: NamespaceNames = outcome.unrestored.into_keys().collect();
         if unrestored.contains(own) {
             return Err(RestoreError(format!(
                 "failed to restore the namespace {own}"
+            )));
+        }
+
+        if !outcome.starved.is_empty() {
+            return Err(RestoreError(format!(
+                "ran out of time for {} of the namespaces; repeat the command, which continues \
+                 with what is left",
+                outcome.starved.len()
             )));
         }
 

@@ -53,6 +53,8 @@ pub(super) fn object(record: Option<ObjectRecord>) -> SleepObject {
 struct FakeNamespace {
     records: Value,
     patches: usize,
+    /// The number of further served namespaces, whose requests are never answered.
+    slow_tenants: usize,
 }
 
 impl FakeNamespace {
@@ -68,6 +70,7 @@ impl FakeNamespace {
         Arc::new(Mutex::new(Self {
             records,
             patches: 0,
+            slow_tenants: 0,
         }))
     }
 
@@ -79,6 +82,13 @@ impl FakeNamespace {
     }
 
     fn respond(&mut self, method: &str, path: &str, body: &[u8]) -> (u16, Value) {
+        if path == "/api/v1/namespaces" && self.slow_tenants > 0 {
+            let tenants = (0..self.slow_tenants).map(|number| {
+                json!({"metadata": {"name": format!("slow-{number}"), "labels": {"served": "true"}}})
+            });
+            return list(tenants.collect());
+        }
+
         let Some((_, path)) = path.split_once("/namespaces/shop/") else {
             return failure(403, "Forbidden");
         };
@@ -118,6 +128,10 @@ fn client_of(namespace: &Arc<Mutex<FakeNamespace>>) -> Client {
         let namespace = Arc::clone(&namespace);
         async move {
             let (head, body) = request.into_parts();
+            if head.uri.path().contains("/namespaces/slow-") {
+                std::future::pending::<()>().await;
+            }
+
             let body = body.collect_bytes().await.unwrap();
             let (code, answer) =
                 namespace
@@ -205,4 +219,14 @@ async fn an_immutable_config_map_does_not_fail_an_uninstallation() {
     uninstall(&namespace).await.unwrap();
 
     assert_eq!(namespace.lock().keys(), ["deployment.gone", "note"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_uninstallation_fails_if_its_time_is_too_short_for_all_namespaces() {
+    let namespace = FakeNamespace::with_records(&[]);
+    namespace.lock().slow_tenants = 200;
+
+    let error = uninstall(&namespace).await.unwrap_err().to_string();
+
+    assert!(error.contains("ran out of time for 200 "), "{error}");
 }

@@ -21,6 +21,9 @@ const PASS_TIMEOUT_MAX: Duration = Duration::from_secs(10);
 const PASSES_MIN: usize = 5;
 /// Wait for a served namespace; enough to outlast a scale-down that never arrives.
 const WAIT_MAX: Duration = Duration::from_secs(100);
+/// Time after which a namespace is unfinished by its own fault. It takes about twenty slow
+/// namespaces to leave one with less.
+const FAIR_TIME: Duration = Duration::from_secs(30);
 /// Maximum number of namespaces that send requests at once.
 pub(super) const CONCURRENCY: usize = 4;
 
@@ -46,6 +49,14 @@ pub(super) enum PassOutcome {
 /// The problems of each namespace that is not restored.
 pub(super) type ProblemsByNamespace = BTreeMap<Arc<str>, Vec<String>>;
 
+/// The namespaces that a run leaves behind.
+#[derive(Default)]
+pub(super) struct ScheduleOutcome {
+    pub(super) unrestored: ProblemsByNamespace,
+    /// Those of them that the deadline has cut short, because the others took the time.
+    pub(super) starved: BTreeSet<Arc<str>>,
+}
+
 /// A namespace between its passes. The least one is next.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct NamespaceProgress {
@@ -59,6 +70,10 @@ impl NamespaceProgress {
     async fn delayed(self) -> Self {
         sleep(PASS_DELAY).await;
         self
+    }
+
+    fn has_had_its_turn(&self) -> bool {
+        self.complete_passes >= PASSES_MIN || self.time_used >= FAIR_TIME
     }
 
     /// Runs a pass, which has no outcome if it times out.
@@ -80,12 +95,14 @@ pub(super) async fn run<F: Future<Output = PassOutcome>>(
     namespaces: Vec<(Arc<str>, NamespaceRank)>,
     deadline: Instant,
     pass: impl Fn(Arc<str>) -> F,
-) -> ProblemsByNamespace {
+) -> ScheduleOutcome {
     let wait_until = clock::now() + WAIT_MAX;
-    let mut unrestored = ProblemsByNamespace::new();
+    let mut left = ScheduleOutcome::default();
     let mut ready = BTreeSet::new();
     for (name, rank) in namespaces {
-        unrestored.insert(Arc::clone(&name), vec!["timed out".to_owned()]);
+        left.unrestored
+            .insert(Arc::clone(&name), vec!["timed out".to_owned()]);
+        left.starved.insert(Arc::clone(&name));
         ready.insert(NamespaceProgress {
             time_used: Duration::ZERO,
             rank,
@@ -105,12 +122,12 @@ pub(super) async fn run<F: Future<Output = PassOutcome>>(
             running.push(next.run(pass));
         }
         if running.is_empty() && delayed.is_empty() {
-            return unrestored;
+            return left;
         }
 
         let (mut namespace, outcome) = tokio::select! {
             biased;
-            () = sleep_until(deadline) => return unrestored,
+            () = sleep_until(deadline) => return left,
             Some(namespace) = delayed.next() => {
                 ready.insert(namespace);
                 continue;
@@ -118,13 +135,21 @@ pub(super) async fn run<F: Future<Output = PassOutcome>>(
             Some(finished) = running.next() => finished,
         };
 
+        if outcome.is_some() {
+            namespace.complete_passes += 1;
+        }
+        if namespace.has_had_its_turn() {
+            left.starved.remove(&namespace.name);
+        }
+
         let (problems, may_wait) = match outcome {
             None => {
                 delayed.push(namespace.delayed());
                 continue;
             }
             Some(PassOutcome::Restored) => {
-                unrestored.remove(&namespace.name);
+                left.unrestored.remove(&namespace.name);
+                left.starved.remove(&namespace.name);
                 continue;
             }
             Some(PassOutcome::Unfinished(problems)) => {
@@ -134,8 +159,8 @@ pub(super) async fn run<F: Future<Output = PassOutcome>>(
             Some(PassOutcome::Failed(problems)) => (problems, false),
         };
 
-        unrestored.insert(Arc::clone(&namespace.name), problems);
-        namespace.complete_passes += 1;
+        left.unrestored
+            .insert(Arc::clone(&namespace.name), problems);
         if may_wait || namespace.complete_passes < PASSES_MIN {
             delayed.push(namespace.delayed());
         }
@@ -162,7 +187,7 @@ mod tests {
         let passes = &Cell::new(0);
         let deadline = clock::now() + TIMEOUT;
 
-        let unrestored = run(namespaces, deadline, |name| async move {
+        let ScheduleOutcome { unrestored, .. } = run(namespaces, deadline, |name| async move {
             if &*name == "shop" {
                 sleep(cost).await;
                 passes.set(passes.get() + 1);
@@ -186,6 +211,30 @@ mod tests {
         for hostile_cost in [QUICK, 9 * QUICK, ENDLESS] {
             check(NamespaceRank::Served, QUICK, 500, hostile_cost).await;
             check(NamespaceRank::Unserved, QUICK, 500, hostile_cost).await;
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_many_slow_namespaces_starve_each_other() {
+        for (count, cost, expected) in [
+            (1, ENDLESS, 0),
+            (10, ENDLESS, 0),
+            (500, QUICK, 0),
+            (500, 9 * QUICK, 500),
+            (500, ENDLESS, 500),
+        ] {
+            let namespaces: Vec<(Arc<str>, _)> = (0..count)
+                .map(|number| (format!("team-{number}").into(), NamespaceRank::Served))
+                .collect();
+
+            let left = run(namespaces, clock::now() + TIMEOUT, |_name| async move {
+                sleep(cost).await;
+                PassOutcome::Unfinished(Vec::new())
+            })
+            .await;
+
+            assert_eq!(left.unrestored.len(), count);
+            assert_eq!(left.starved.len(), expected, "{count} of {cost:?}");
         }
     }
 

@@ -74,7 +74,8 @@ fn check(helm: &Renderer) -> Result<()> {
 
     install(&plane, helm, "replicas=1")?;
     let remaining = plane.kubectl(&["get", policies, "--output=jsonpath={..metadata.name}"])?;
-    assert_eq!(remaining, "slimfaas-slimfaas slimfaas-slimfaas");
+    let permanent = "slimfaas-slimfaas slimfaas-slimfaas.namespaces";
+    assert_eq!(remaining, format!("{permanent} {permanent}"));
     Ok(())
 }
 

@@ -835,12 +835,24 @@ spec:
     - name: removesGroup
       expression: >-
         oldObject.metadata.?annotations[?'SlimFaas/Group'].hasValue() && !object.metadata.?annotations[?'SlimFaas/Group'].hasValue()
+    - name: isServedForFunctions
+      expression: >-
+        variables.isOwn || variables.versions.all(version, version.metadata.?labels[?'slimfaas.io/served-by'].orValue('') == 'default')
+    - name: beginsDryRun
+      expression: >-
+        oldObject.metadata.?annotations[?'SlimFaas/DryRun'].orValue('false').trim().lowerAscii() == 'false'
+        && object.metadata.?annotations[?'SlimFaas/DryRun'].orValue('false').trim().lowerAscii() != 'false'
   validations:
     - expression: variables.isOwn || !(variables.removesGroup && variables.isUnlabelled)
       reason: Forbidden
       messageExpression: >-
         'without SlimFaas/Group, the namespace would leave SlimFaas, and any private functions would accept all connections. First run
         `kubectl label namespace ' + request.name + ' slimfaas.io/served-by=default`. To leave, remove that label afterwards'
+    - expression: "!(variables.beginsDryRun && variables.isServedForFunctions)"
+      reason: Forbidden
+      messageExpression: >-
+        'this namespace is served for its functions and jobs, and a dry run would start none of them. Try it in another namespace'
+        + (variables.isOwn ? '' : '. If it has none, first run `kubectl label namespace ' + request.name + ' slimfaas.io/served-by-`')
 ---
 # Source: slimfaas/templates/namespace-admission.yaml
 apiVersion: admissionregistration.k8s.io/v1

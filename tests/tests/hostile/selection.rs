@@ -169,3 +169,44 @@ fn removing_a_group_needs_a_label_that_says_whether_the_namespace_leaves() -> Re
     }
     Ok(())
 }
+
+#[test]
+fn no_dry_run_begins_in_a_namespace_that_is_served_for_its_functions() -> Result<()> {
+    let plane = ControlPlane::start()?;
+    plane.install(&[])?;
+    plane.create(&group("group"))?;
+    for (name, labels, annotations) in [
+        ("functions", json!({SERVED_BY: "default"}), json!({})),
+        (
+            "dry",
+            json!({SERVED_BY: "default"}),
+            json!({DRY_RUN: "yes"}),
+        ),
+        ("foreign", json!({SERVED_BY: "previews"}), json!({})),
+        ("plain", json!({}), json!({})),
+    ] {
+        let metadata = json!({"name": name, "labels": labels, "annotations": annotations});
+        plane.create(&json!({"apiVersion": "v1", "kind": "Namespace", "metadata": metadata}))?;
+    }
+    let with_mode = |value: &str| json!({"annotations": {GROUP: "app", DRY_RUN: value}});
+
+    let remedy = "kubectl label namespace functions slimfaas.io/served-by-";
+    wait("the dry run is refused", || {
+        let error = refusal(&plane, "functions", &with_mode("true"));
+        Ok(error.is_some_and(|error| error.contains(remedy)))
+    })?;
+
+    for (name, value, is_refused) in [
+        ("functions", "flase", true),
+        ("functions", " False", false),
+        ("slimfaas", "true", true),
+        ("dry", "true", false),
+        ("group", "true", false),
+        ("foreign", "true", false),
+        ("plain", "true", false),
+    ] {
+        let error = refusal(&plane, name, &with_mode(value));
+        assert_eq!(error.is_some(), is_refused, "{name}, {value}: {error:?}");
+    }
+    Ok(())
+}

@@ -506,6 +506,7 @@ impl SwitchWorker {
         let unix_now = clock::utc().timestamp();
         let examined = state.callers.examine(&index, function, now, unix_now);
         state.cut_off_callers = examined.cut_off;
+        state.cut_off_addresses = examined.cut_off_addresses;
         state.recorded_callers = examined.to_record;
         examined.conflict
     }

@@ -82,6 +82,9 @@ pub struct ServiceSlice {
     /// The callers that keep the function up, because they could not wake it. None has a comma in
     /// its name.
     pub cut_off_callers: Vec<CutOffCaller>,
+    /// The addresses of such callers that are no pods, each with the time at which it is forgotten,
+    /// in Unix seconds.
+    pub cut_off_addresses: BTreeMap<IpAddr, i64>,
 }
 
 /// A caller that counts even without a pod, as between the runs of a daily Job.
@@ -154,6 +157,7 @@ impl ServiceSlice {
             holds_outsiders: false,
             callers: Vec::new(),
             cut_off_callers: Vec::new(),
+            cut_off_addresses: BTreeMap::new(),
         }
     }
 
@@ -186,7 +190,8 @@ impl ServiceSlice {
             ready_pods: read_list(object, READY_PODS, ENDPOINTS_MAX),
             holds_outsiders: annotation(object, HOLDS_OUTSIDERS).is_some(),
             callers: read_callers(object),
-            cut_off_callers: read_cut_off_callers(object),
+            cut_off_callers: read_cut_off(object, parse_cut_off_caller),
+            cut_off_addresses: BTreeMap::from_iter(read_cut_off(object, parse_cut_off_address)),
         })
     }
 
@@ -250,6 +255,10 @@ impl ServiceSlice {
             .cut_off_callers
             .iter()
             .map(|CutOffCaller { id, until }| format!("{id} until {until}"));
+        let cut_off_addresses = self
+            .cut_off_addresses
+            .iter()
+            .map(|(address, until)| format!("{address} until {until}"));
         let mut annotations = BTreeMap::from([
             (FUNCTION, self.function.name.to_string()),
             (POD_PORTS, write_list(pod_ports)),
@@ -261,7 +270,10 @@ impl ServiceSlice {
             (OPERATOR_PORTS, write_list(self.operator_ports.iter())),
             (READY_PODS, write_list(self.ready_pods.iter())),
             (CALLERS, write_list(self.callers.iter())),
-            (CUT_OFF_CALLERS, write_list(cut_off_callers)),
+            (
+                CUT_OFF_CALLERS,
+                write_list(cut_off_callers.chain(cut_off_addresses)),
+            ),
         ]);
         annotations.retain(|_, text| !text.is_empty());
 
@@ -341,12 +353,19 @@ fn read_callers(object: &EndpointSlice) -> Vec<FunctionId> {
         .collect()
 }
 
-fn read_cut_off_callers(object: &EndpointSlice) -> Vec<CutOffCaller> {
-    let entries = read_list::<String>(object, CUT_OFF_CALLERS, RECORDED_CALLERS_MAX);
+/// Reads either the workloads or the addresses, which share one annotation.
+fn read_cut_off<T>(object: &EndpointSlice, parse: fn(&str) -> Option<T>) -> Vec<T> {
+    let entries = read_list::<String>(object, CUT_OFF_CALLERS, 2 * RECORDED_CALLERS_MAX);
     entries
         .iter()
-        .filter_map(|entry| parse_cut_off_caller(entry))
+        .filter_map(|entry| parse(entry))
+        .take(RECORDED_CALLERS_MAX)
         .collect()
+}
+
+fn parse_cut_off_address(text: &str) -> Option<(IpAddr, i64)> {
+    let (address, until) = text.rsplit_once(" until ")?;
+    Some((address.parse().ok()?, until.parse().ok()?))
 }
 
 fn parse_cut_off_caller(text: &str) -> Option<CutOffCaller> {
@@ -502,6 +521,10 @@ mod tests {
                 id: FunctionId::new("tools", name),
                 until: 3600,
             })),
+            cut_off_addresses: BTreeMap::from([
+                (IpAddr::from([198, 51, 100, 7]), 3600),
+                ("2001:db8::7".parse().unwrap(), 7200),
+            ]),
             ..ServiceSlice::new(&function, "orders-http", RoutePath::Switched, false)
         }
     }

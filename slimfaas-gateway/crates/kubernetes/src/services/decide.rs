@@ -52,6 +52,8 @@ pub(super) struct SwitchedFunction {
     pub(super) recorded_callers: Vec<FunctionId>,
     /// The callers that the slices should name as cut off.
     pub(super) cut_off_callers: Vec<CutOffCaller>,
+    /// The same for callers that are no pods.
+    pub(super) cut_off_addresses: BTreeMap<IpAddr, i64>,
 
     // Only the leader has the following.
     pub(super) switch: Option<Switch>,
@@ -377,6 +379,7 @@ impl SwitchedFunction {
         slice.includes_unready_pods = frontend.includes_unready_pods;
         slice.callers.clone_from(&self.recorded_callers);
         slice.cut_off_callers.clone_from(&self.cut_off_callers);
+        slice.cut_off_addresses.clone_from(&self.cut_off_addresses);
 
         for port in &frontend.ports {
             if let Some(&number) = self.ports.get(&frontend.target(&facts.id, port)) {

@@ -228,6 +228,8 @@ pub(super) struct KnownCallers {
     unlisted_addresses: BTreeMap<IpAddr, Instant>,
     /// The callers that the slices name as cut off, which this gateway may never have seen.
     recorded_cut_off: Vec<CutOffCaller>,
+    /// The same for addresses, each with its end in Unix seconds.
+    recorded_addresses: BTreeMap<IpAddr, i64>,
 }
 
 struct KnownCaller {
@@ -244,6 +246,8 @@ pub(super) struct ExaminedCallers {
     pub(super) to_record: Vec<FunctionId>,
     /// The workloads that could not wake it, which must outlast a restart even without a pod.
     pub(super) cut_off: Vec<CutOffCaller>,
+    /// The same for clients that are no pods, each with its end in Unix seconds.
+    pub(super) cut_off_addresses: BTreeMap<IpAddr, i64>,
 }
 
 impl KnownCallers {
@@ -274,6 +278,9 @@ impl KnownCallers {
         cut_off_records.sort_unstable_by(|one, other| one.id.cmp(&other.id));
         cut_off_records.truncate(RECORDED_CALLERS_MAX);
 
+        let is_unlisted = |address| index.is_unlisted_outsider(&function.spec, address);
+        let cut_off_addresses = self.cut_off_addresses(is_unlisted, now, unix_now);
+
         let admits_only_pods = limit.is_some_and(|list| list.networks.is_empty());
         let conflict = match cut_off.into_iter().next() {
             Some((caller, cause)) => Some(PolicyConflict::CallerCutOff(
@@ -284,7 +291,7 @@ impl KnownCallers {
                 Some(PolicyConflict::OutsiderUnlisted)
             }
             None => {
-                let address = self.unlisted_addresses.keys().next().copied();
+                let address = cut_off_addresses.keys().next().copied();
                 address.map(PolicyConflict::AddressUnlisted)
             }
         };
@@ -292,7 +299,26 @@ impl KnownCallers {
             conflict,
             to_record,
             cut_off: cut_off_records,
+            cut_off_addresses,
         }
+    }
+
+    /// Returns the unlisted addresses that this gateway or the slices know, each with its end. Only a
+    /// connection renews that, so that restarts do not.
+    fn cut_off_addresses(
+        &self,
+        is_unlisted: impl Fn(IpAddr) -> bool,
+        now: Instant,
+        unix_now: i64,
+    ) -> BTreeMap<IpAddr, i64> {
+        let mut ends = self.recorded_addresses.clone();
+        ends.retain(|address, until| unix_now < *until && is_unlisted(*address));
+
+        for (address, seen_at) in &self.unlisted_addresses {
+            let recorded = ends.get(address).copied();
+            ends.insert(*address, end_to_record(*seen_at, recorded, now, unix_now));
+        }
+        ends.into_iter().take(RECORDED_CALLERS_MAX).collect()
     }
 
     /// Takes over the callers that the `slices` name as cut off. A new leader may delete all slices
@@ -302,6 +328,10 @@ impl KnownCallers {
             let mut lists = slices.values().map(|slice| &slice.cut_off_callers);
             let recorded = lists.find(|callers| !callers.is_empty());
             self.recorded_cut_off = recorded.cloned().unwrap_or_default();
+
+            let mut lists = slices.values().map(|slice| &slice.cut_off_addresses);
+            let recorded = lists.find(|addresses| !addresses.is_empty());
+            self.recorded_addresses = recorded.cloned().unwrap_or_default();
         }
     }
 
@@ -326,18 +356,10 @@ impl KnownCallers {
             return recorded.cloned();
         };
 
-        let remaining = (known.seen_at + CALLER_LIFETIME).saturating_duration_since(now);
-        let end = unix_now + remaining.as_secs().cast_signed();
-
-        // The end varies by a second between passes, and would otherwise flap around a full hour.
-        if let Some(recorded) = recorded
-            && recorded.until >= end
-        {
-            return Some(recorded.clone());
-        }
+        let recorded_end = recorded.map(|caller| caller.until);
         Some(CutOffCaller {
             id: id.clone(),
-            until: (end / RECORDED_STEP_SECONDS + 1) * RECORDED_STEP_SECONDS,
+            until: end_to_record(known.seen_at, recorded_end, now, unix_now),
         })
     }
 
@@ -437,6 +459,18 @@ impl KnownCallers {
             Some(id) => self.workloads.remove(&id).is_some(),
             None => false,
         }
+    }
+}
+
+/// Returns the time in Unix seconds until which the slices name a caller that was `seen_at`.
+fn end_to_record(seen_at: Instant, recorded: Option<i64>, now: Instant, unix_now: i64) -> i64 {
+    let remaining = (seen_at + CALLER_LIFETIME).saturating_duration_since(now);
+    let end = unix_now + remaining.as_secs().cast_signed();
+
+    // The end varies by a second between passes, and would otherwise flap around a full hour.
+    match recorded {
+        Some(until) if until >= end => until,
+        _ => (end / RECORDED_STEP_SECONDS + 1) * RECORDED_STEP_SECONDS,
     }
 }
 
@@ -682,6 +716,42 @@ mod tests {
         let flood = (0..=255).map(|number| IpAddr::from([203, 0, 113, number]));
         callers.update_addresses(&flood.collect(), |_| true, start);
         assert_eq!(callers.unlisted_addresses.len(), ADDRESSES_MAX);
+    }
+
+    #[test]
+    fn an_unlisted_address_outlasts_restarts_until_it_expires_or_is_listed() {
+        let office = "192.0.2.0/24";
+        let client = IpAddr::from([198, 51, 100, 7]);
+        let now = clock::now();
+
+        for restarts in [
+            [(1, office, true), (25, office, true), (26, office, false)],
+            [
+                (1, office, true),
+                (2, "198.51.100.0/24", false),
+                (3, office, false),
+            ],
+        ] {
+            let (index, function) = member(office);
+            let mut first = KnownCallers::default();
+            first.update_addresses(&BTreeSet::from([client]), |_| true, now);
+            let mut recorded = first.examine(&index, &function, now, 0).cut_off_addresses;
+
+            for (hours, list, is_obstacle) in restarts {
+                let slice = ServiceSlice {
+                    cut_off_addresses: recorded,
+                    ..ServiceSlice::new(&function.id, "db", RoutePath::Switched, false)
+                };
+                let mut restarted = KnownCallers::default();
+                restarted.follow_slices(&BTreeMap::from([(Uid::from("slice"), slice)]));
+
+                let (index, function) = member(list);
+                let examined = restarted.examine(&index, &function, now, hours * 3600);
+                let expected = is_obstacle.then_some(PolicyConflict::AddressUnlisted(client));
+                assert_eq!(examined.conflict, expected, "{list} after {hours} h");
+                recorded = examined.cut_off_addresses;
+            }
+        }
     }
 
     /// Returns the member, whose gateways the pods `app: report` in `tools` may not reach.

@@ -804,7 +804,7 @@ spec:
         resources: {requests: {storage: "2Gi"}}
 ---
 # Source: slimfaas/templates/namespace-admission.yaml
-# Refuses a change to a Namespace that is meant for its group, and would harm its functions.
+# Refuses to begin a dry run in a namespace that is served for its functions, because it would start none of them.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -822,19 +822,11 @@ spec:
         apiVersions: [v1]
         resources: [namespaces]
         operations: [UPDATE]
-  matchConditions:
-    - name: active
-      expression: "!has(object.metadata.deletionTimestamp)"
   variables:
     - name: versions
       expression: "[oldObject, object]"
     - name: isOwn
       expression: request.name == 'slimfaas'
-    - name: isUnlabelled
-      expression: variables.versions.all(version, !version.metadata.?labels[?'slimfaas.io/served-by'].hasValue())
-    - name: removesGroup
-      expression: >-
-        oldObject.metadata.?annotations[?'SlimFaas/Group'].hasValue() && !object.metadata.?annotations[?'SlimFaas/Group'].hasValue()
     - name: isServedForFunctions
       expression: >-
         variables.isOwn || variables.versions.all(version, version.metadata.?labels[?'slimfaas.io/served-by'].orValue('') == 'default')
@@ -843,11 +835,6 @@ spec:
         oldObject.metadata.?annotations[?'SlimFaas/DryRun'].orValue('false').trim().lowerAscii() == 'false'
         && object.metadata.?annotations[?'SlimFaas/DryRun'].orValue('false').trim().lowerAscii() != 'false'
   validations:
-    - expression: variables.isOwn || !(variables.removesGroup && variables.isUnlabelled)
-      reason: Forbidden
-      messageExpression: >-
-        'without SlimFaas/Group, the namespace would leave SlimFaas, and any private functions would accept all connections. First run
-        `kubectl label namespace ' + request.name + ' slimfaas.io/served-by=default`. To leave, remove that label afterwards'
     - expression: "!(variables.beginsDryRun && variables.isServedForFunctions)"
       reason: Forbidden
       messageExpression: >-

@@ -1,5 +1,5 @@
 //! The admission policy lets the gateway's token write exactly where the gateway means to. A second
-//! one refuses changes to a Namespace that would harm its functions.
+//! one refuses a dry run that would leave functions stopped.
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
@@ -130,44 +130,6 @@ fn refusal(plane: &ControlPlane, namespace: &str, metadata: &Value) -> Option<St
     let path = format!("/api/v1/namespaces/{namespace}?dryRun=All");
     let outcome = plane.patch(&path, &json!({"metadata": metadata}));
     outcome.err().map(|error| error.to_string())
-}
-
-#[test]
-fn removing_a_group_needs_a_label_that_says_whether_the_namespace_leaves() -> Result<()> {
-    let plane = ControlPlane::start()?;
-    plane.install(&[])?;
-    for name in ["shop", "deleted"] {
-        plane.create(&group(name))?;
-    }
-    let removal = json!({"annotations": {GROUP: null}});
-
-    let remedy = "kubectl label namespace shop slimfaas.io/served-by=default";
-    wait("the removal is refused", || {
-        Ok(refusal(&plane, "shop", &removal).is_some_and(|error| error.contains(remedy)))
-    })?;
-
-    for change in [
-        json!({"annotations": {GROUP: "renamed"}}),
-        json!({"labels": {SERVED_BY: "none"}}),
-        json!({"labels": {SERVED_BY: "none"}, "annotations": {GROUP: null}}),
-    ] {
-        assert_eq!(refusal(&plane, "shop", &change), None, "{change}");
-    }
-
-    plane.kubectl(&["delete", "namespace", "deleted", "--wait=false"])?;
-    plane.kubectl(&["annotate", "namespace", "slimfaas", "SlimFaas/Group=own"])?;
-    for name in ["deleted", "slimfaas"] {
-        assert_eq!(refusal(&plane, name, &removal), None, "{name}");
-    }
-
-    for command in [
-        "label namespace shop slimfaas.io/served-by=default",
-        "annotate namespace shop SlimFaas/Group-",
-        "label namespace shop slimfaas.io/served-by-",
-    ] {
-        plane.kubectl(&Vec::from_iter(command.split(' ')))?;
-    }
-    Ok(())
 }
 
 #[test]

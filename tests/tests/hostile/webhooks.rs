@@ -168,12 +168,9 @@ fn a_refused_restore_is_reported_in_the_api_servers_words_and_retried() -> Resul
         |mode: &str| json!({"TimeZoneID": "UTC", "Periods": [{"Mode": mode}]}).to_string();
 
     // The first change ends the sleep, and the second also the membership.
-    for (change, labels) in [
-        (json!({"SlimFaas/Schedule": schedule("Awake")}), json!({})),
-        (
-            json!({"SlimFaas/Group": null, "SlimFaas/Schedule": null}),
-            json!({"slimfaas.io/served-by": "none"}),
-        ),
+    for change in [
+        json!({"SlimFaas/Schedule": schedule("Awake")}),
+        json!({"SlimFaas/Group": null, "SlimFaas/Schedule": null}),
     ] {
         let plane = ControlPlane::start()?;
         let annotations =
@@ -227,8 +224,7 @@ fn a_refused_restore_is_reported_in_the_api_servers_words_and_retried() -> Resul
         plane.create(&policy)?;
         plane.create(&binding)?;
         await_freeze(&plane, &member)?;
-        let metadata = json!({"annotations": change, "labels": labels});
-        plane.patch(&namespace, &json!({"metadata": metadata}))?;
+        plane.patch(&namespace, &json!({"metadata": {"annotations": change}}))?;
 
         await_refusal(&format!(
             "{namespace}/events?fieldSelector=involvedObject.name%3Dserver"

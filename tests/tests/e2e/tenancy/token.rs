@@ -139,11 +139,10 @@ fn a_group_sleeps_and_is_restored(installation: &ClusterWide) -> Result<()> {
     staging.apply(&[deployment("web", 2, &[IDLE]), headless, nightly])?;
 
     let admin = &staging.admin;
-    for (command, change, replicas, services) in [
-        ("annotate", "SlimFaas/Group=staging", 0, 2),
-        ("label", "slimfaas.io/served-by=none", 2, 1),
-    ] {
-        admin.kubectl(&[command, "namespace", staging.namespace(), change])?;
+    for (annotation, replicas, services) in
+        [("SlimFaas/Group=staging", 0, 2), ("SlimFaas/Group-", 2, 1)]
+    {
+        admin.kubectl(&["annotate", "namespace", staging.namespace(), annotation])?;
 
         admin.wait_replicas("Deployment", "web", replicas, TIMEOUT)?;
         wait("the other objects follow", TIMEOUT, || {

@@ -23,6 +23,9 @@ use crate::object::{FIELD_MANAGER, NAME_MAX, PodOwner, Uid};
 use crate::pod::PodFacts;
 use crate::services::ServiceFacts;
 
+/// The API group of CloudNativePG, the only operator whose backups are recognized.
+const CLOUDNATIVE_PG: &str = "postgresql.cnpg.io";
+
 /// One resource of a kind that has an [`OperatorRow`].
 #[derive(Clone, Debug, PartialEq)]
 pub struct OperatorResource {
@@ -108,7 +111,7 @@ impl Workload {
             workload.function = None;
         } else if let Some(function) = &mut workload.function {
             // The row declares that its patch keeps the data.
-            function.pod.data = if declares_backups(&manifest["spec"]) {
+            function.pod.data = if declares_backups(kind, &manifest["spec"]) {
                 PodData::Lost(DataLoss::MissedBackups)
             } else {
                 PodData::Kept
@@ -183,7 +186,12 @@ impl Workload {
 
 /// Returns whether a `spec` configures one of CloudNativePG's three methods of backup. Only a
 /// `Backup` object says whether a plugin makes backups, so each plugin counts.
-fn declares_backups(spec: &Value) -> bool {
+fn declares_backups(kind: WorkloadKind, spec: &Value) -> bool {
+    // The same fields of another operator may mean anything.
+    if !matches!(kind, WorkloadKind::Custom(custom) if custom.group == CLOUDNATIVE_PG) {
+        return false;
+    }
+
     let backup = &spec["backup"];
     let mut plugins = spec["plugins"].as_array().into_iter().flatten();
 

@@ -10,8 +10,8 @@ use crate::record_rules::{Echo, RecordAction, SleepObject};
 use crate::sleep::reconciler::stop_tracker::StopTracker;
 
 /// Reads the resource `db` by a row, after completing both with their names.
-fn resource(mut row: Value, mut object: Value) -> Workload {
-    let names = json!({"group": "a.io", "version": "v1", "kind": "Db", "resource": "dbs"});
+fn resource(group: &str, mut row: Value, mut object: Value) -> Workload {
+    let names = json!({"group": group, "version": "v1", "kind": "Db", "resource": "dbs"});
     json_patch::merge(&mut row, &names);
     let metadata = json!({"uid": "db", "namespace": DEMO, "name": "db", "generation": 1});
     json_patch::merge(&mut object, &json!({"metadata": metadata}));
@@ -21,10 +21,10 @@ fn resource(mut row: Value, mut object: Value) -> Workload {
 }
 
 fn with_pods(annotations: &Value) -> Workload {
-    with_pods_and_spec(annotations, &json!({}))
+    with_pods_and_spec("a.io", annotations, &json!({}))
 }
 
-fn with_pods_and_spec(annotations: &Value, spec: &Value) -> Workload {
+fn with_pods_and_spec(group: &str, annotations: &Value, spec: &Value) -> Workload {
     let row = json!({
         "stop": {"annotation": "a.io/sleep", "value": "on"},
         "readyCondition": "Ready",
@@ -32,6 +32,7 @@ fn with_pods_and_spec(annotations: &Value, spec: &Value) -> Workload {
         "roleLabels": ["role"],
     });
     resource(
+        group,
         row,
         json!({"metadata": {"annotations": annotations}, "spec": spec}),
     )
@@ -40,6 +41,7 @@ fn with_pods_and_spec(annotations: &Value, spec: &Value) -> Workload {
 fn with_workload(size: u32, annotations: &Value) -> Workload {
     let row = json!({"stop": {"field": "size", "value": 0}});
     resource(
+        "a.io",
         row,
         json!({"metadata": {"annotations": annotations}, "spec": {"size": size}}),
     )
@@ -90,7 +92,11 @@ fn a_resource_with_backups_stays_up_until_its_owner_consents() {
     ] {
         for consents in [false, true] {
             let annotations = json!({"SlimFaas/SafeToStop": consents.to_string()});
-            index.put_workload(with_pods_and_spec(&annotations, &spec));
+            index.put_workload(with_pods_and_spec(
+                "postgresql.cnpg.io",
+                &annotations,
+                &spec,
+            ));
 
             let plan = index.plan(&id("db")).unwrap();
             let is_harmful = plan.sleep.scale_to_zero == ScaleToZero::Harmful;
@@ -98,6 +104,16 @@ fn a_resource_with_backups_stays_up_until_its_owner_consents() {
             assert_eq!(plan.accepted_loss.is_some(), has_backups && consents);
         }
     }
+}
+
+#[test]
+fn the_plugins_of_another_operator_are_no_backups() {
+    let mut index = index_with_group();
+    let spec = json!({"plugins": [{"name": "search"}]});
+    index.put_workload(with_pods_and_spec("a.io", &json!({}), &spec));
+
+    let plan = index.plan(&id("db")).unwrap();
+    assert_ne!(plan.sleep.scale_to_zero, ScaleToZero::Harmful);
 }
 
 #[test]

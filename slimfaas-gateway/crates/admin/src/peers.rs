@@ -30,6 +30,10 @@ const TENANT_QUERIES_MAX: usize = 2;
 /// Maximum wait for one of those permits.
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Size of the JSON at which a page ends. The last function exceeds it, and a peer's reply may have
+/// twice as much.
+const PAGE_BYTES: usize = 1 << 20;
+
 /// A query to a peer. Queries and replies are JSON, like the API that they serve.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum StatusQuery {
@@ -56,7 +60,7 @@ pub(crate) struct PageStart {
 }
 
 impl PageStart {
-    pub(crate) fn at(function: &FunctionId) -> Self {
+    fn at(function: &FunctionId) -> Self {
         Self {
             namespace: function.namespace.to_string(),
             name: function.name.to_string(),
@@ -65,6 +69,76 @@ impl PageStart {
 
     pub(crate) fn function(&self) -> FunctionId {
         FunctionId::new(&self.namespace, &self.name)
+    }
+}
+
+/// A part of one gateway's answer about all functions, which fits into a reply to a peer.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Page<T> {
+    content: T,
+    /// `None` on the last page.
+    next: Option<PageStart>,
+}
+
+/// The content of a [`Page`].
+pub(crate) trait PageContent {
+    fn add_page(&mut self, next: Self);
+}
+
+impl<T> PageContent for Vec<T> {
+    fn add_page(&mut self, next: Self) {
+        self.extend(next);
+    }
+}
+
+impl<T: Serialize> Page<Vec<T>> {
+    /// Fills a page with the first `items`, which are sorted by their functions.
+    pub(crate) fn fill<'a>(items: impl Iterator<Item = (&'a FunctionId, T)>) -> Self {
+        let mut content = Vec::new();
+        let mut bytes = 0;
+        for (function, item) in items {
+            if bytes >= PAGE_BYTES {
+                let next = Some(PageStart::at(function));
+                return Self { content, next };
+            }
+
+            bytes += serde_json::to_vec(&item)
+                .expect("all keys are simple")
+                .len();
+            content.push(item);
+        }
+        Self {
+            content,
+            next: None,
+        }
+    }
+}
+
+impl<T> Page<T> {
+    pub(crate) fn map<U>(self, convert: impl FnOnce(T) -> U) -> Page<U> {
+        Page {
+            content: convert(self.content),
+            next: self.next,
+        }
+    }
+}
+
+impl<T: PageContent> Page<T> {
+    /// Joins the pages of one gateway, each of which `fetch` returns.
+    pub(crate) async fn join<E, F>(fetch: impl Fn(Option<PageStart>) -> F) -> Result<T, E>
+    where
+        F: Future<Output = Result<Self, E>>,
+    {
+        let Self {
+            mut content,
+            mut next,
+        } = fetch(None).await?;
+        while next.is_some() {
+            let page = fetch(next).await?;
+            content.add_page(page.content);
+            next = page.next;
+        }
+        Ok(content)
     }
 }
 
@@ -151,8 +225,19 @@ impl StatusPeers {
         self.ask_each(|address| self.call(address, query)).await
     }
 
+    /// Asks all peers for all pages of a `query`. A peer counts as missing unless each one arrives.
+    pub(crate) async fn ask_pages<T: PageContent + DeserializeOwned>(
+        &self,
+        query: fn(Option<PageStart>) -> StatusQuery,
+    ) -> PeerReplies<T> {
+        let ask = |address| {
+            Page::<T>::join(move |from| async move { self.call(address, &query(from)).await })
+        };
+        self.ask_each(ask).await
+    }
+
     /// Runs `ask` for the address of each peer, which counts as missing if that fails.
-    pub(crate) async fn ask_each<T, F>(&self, ask: impl Fn(SocketAddr) -> F) -> PeerReplies<T>
+    async fn ask_each<T, F>(&self, ask: impl Fn(SocketAddr) -> F) -> PeerReplies<T>
     where
         F: Future<Output = Result<T, StatusReplyError>>,
     {
@@ -199,7 +284,7 @@ impl StatusPeers {
     }
 
     /// Sends one query to one peer.
-    pub(crate) async fn call<T: DeserializeOwned>(
+    async fn call<T: DeserializeOwned>(
         &self,
         address: SocketAddr,
         query: &StatusQuery,

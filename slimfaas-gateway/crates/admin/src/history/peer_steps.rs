@@ -4,10 +4,7 @@ use serde::{Deserialize, Serialize};
 use slimfaas_model::function::FunctionId;
 
 use super::{History, ReplicaStep};
-use crate::peers::{PageStart, PeerReplies, StatusPeers, StatusQuery};
-
-/// Functions in one page. Each takes up to 9 KiB, and a peer's reply may have 2 MiB.
-const PAGE_FUNCTIONS: usize = 128;
+use crate::peers::{Page, PageStart, PeerReplies, StatusPeers, StatusQuery};
 
 /// The replica changes of one function, oldest first.
 #[derive(Serialize, Deserialize)]
@@ -17,62 +14,29 @@ pub(crate) struct FunctionSteps {
     pub(super) steps: Vec<ReplicaStep>,
 }
 
-/// A part of one gateway's replica changes that fits into a reply to a peer.
-#[derive(Serialize, Deserialize)]
-pub(crate) struct StepsPage {
-    functions: Vec<FunctionSteps>,
-    /// `None` on the last page.
-    next: Option<PageStart>,
-}
-
-/// Asks all peers for their replica changes. A peer counts as missing unless all its pages arrive.
+/// Asks all peers for their replica changes.
 pub(super) async fn ask(peers: &StatusPeers) -> PeerReplies<Vec<FunctionSteps>> {
-    let ask = |address| {
-        StepsPage::join(move |from| async move {
-            peers.call(address, &StatusQuery::Steps { from }).await
-        })
-    };
-    peers.ask_each(ask).await
-}
-
-impl StepsPage {
-    /// Joins the pages of one gateway, each of which `fetch` returns.
-    async fn join<E, F>(fetch: impl Fn(Option<PageStart>) -> F) -> Result<Vec<FunctionSteps>, E>
-    where
-        F: Future<Output = Result<Self, E>>,
-    {
-        let Self {
-            mut functions,
-            mut next,
-        } = fetch(None).await?;
-        while next.is_some() {
-            let page = fetch(next).await?;
-            functions.extend(page.functions);
-            next = page.next;
-        }
-        Ok(functions)
-    }
+    peers.ask_pages(|from| StatusQuery::Steps { from }).await
 }
 
 impl History {
     /// Returns a page of the replica changes; without `from`, the first.
-    pub(crate) fn steps_page(&self, from: Option<PageStart>) -> StepsPage {
+    pub(crate) fn steps_page(&self, from: Option<PageStart>) -> Page<Vec<FunctionSteps>> {
         let records = self.records.lock();
-        let mut remaining = match from {
+        let remaining = match from {
             Some(start) => records.functions.range(start.function()..),
             None => records.functions.range::<FunctionId, _>(..),
         };
 
-        let mut functions = Vec::new();
-        for (id, record) in remaining.by_ref().take(PAGE_FUNCTIONS) {
-            functions.push(FunctionSteps {
+        let functions = remaining.map(|(id, record)| {
+            let steps = FunctionSteps {
                 namespace: id.namespace.to_string(),
                 name: id.name.to_string(),
                 steps: record.steps(),
-            });
-        }
-        let next = remaining.next().map(|(id, _)| PageStart::at(id));
-        StepsPage { functions, next }
+            };
+            (id, steps)
+        });
+        Page::fill(functions)
     }
 
     pub(super) fn adopt_steps(&self, of_peer: &[FunctionSteps]) {
@@ -92,7 +56,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_steps_of_many_functions_arrive_in_replies_that_a_peer_accepts() {
-        const FUNCTIONS: usize = 3 * PAGE_FUNCTIONS;
+        const FUNCTIONS: usize = 384;
         const REPLY_BYTES_MAX: usize = 2 << 20;
 
         let largest_step = |number| (u32::MAX, u16::MAX, u16::MAX - number, false).into();
@@ -104,7 +68,7 @@ mod tests {
         let history = History::new(&Registry::new("shop"), None, usize::MAX);
         history.adopt_steps(&all.collect::<Vec<_>>());
 
-        let received = StepsPage::join(|from| {
+        let received = Page::<Vec<FunctionSteps>>::join(|from| {
             let reply = serde_json::to_vec(&history.steps_page(from)).unwrap();
             assert!(reply.len() < REPLY_BYTES_MAX, "{} bytes", reply.len());
             std::future::ready(serde_json::from_slice(&reply))

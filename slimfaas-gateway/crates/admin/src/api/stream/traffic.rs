@@ -20,7 +20,7 @@ use super::rates::{
     CallRates, RateWindow, RecentCalls, RecentRequests, RequestHistogram, RequestRates, rounded,
 };
 use crate::merge::CallFailures;
-use crate::peers::{PageStart, PeerReplies, StatusPeers, StatusQuery};
+use crate::peers::{Page, PageContent, PageStart, PeerReplies, StatusPeers, StatusQuery};
 
 /// The source of an edge whose callers are not workloads of the cluster.
 pub(super) const OUTSIDE: &str = "outside";
@@ -29,10 +29,6 @@ pub(super) const OUTSIDE: &str = "outside";
 /// that those of all gateways match.
 const PERIOD_MS: u64 = 150_000;
 const PERIODS_PER_HOUR: u64 = 24;
-
-/// Size of the JSON at which a page ends. The last function exceeds it, and a peer's reply may have
-/// twice as much.
-const PAGE_BYTES: usize = 1 << 20;
 
 /// The traffic through this gateway.
 pub(crate) struct OwnTraffic {
@@ -75,14 +71,6 @@ pub(crate) struct TrafficReport {
     functions: BTreeMap<String, FunctionTraffic>,
     /// The periods of the last hour, by their number.
     periods: BTreeMap<u64, PeriodCounts>,
-}
-
-/// A part of one gateway's [`TrafficReport`] that fits into a reply to a peer.
-#[derive(Serialize, Deserialize)]
-pub(crate) struct TrafficPage {
-    report: TrafficReport,
-    /// `None` on the last page.
-    next: Option<PageStart>,
 }
 
 /// The facts about a function that depend on the gateway through which it was called.
@@ -138,35 +126,29 @@ impl OwnTraffic {
     }
 
     /// Returns a page of [`Self::report`]. Only the first reads the counters, and has the periods.
-    pub(crate) fn page(&self, from: Option<PageStart>) -> TrafficPage {
+    pub(crate) fn page(&self, from: Option<PageStart>) -> Page<TrafficReport> {
         let view = Arc::clone(&self.registry.view());
         let mut functions = view.functions();
         let mut recent = self.recent.lock();
-        let mut report = TrafficReport::default();
 
-        if let Some(start) = from {
+        let periods = if let Some(start) = from {
             let first = start.function();
             functions = &functions[functions.partition_point(|function| function.id < first)..];
+            BTreeMap::new()
         } else {
             recent.sample(&view);
-            report.periods.clone_from(&recent.periods);
-        }
+            recent.periods.clone()
+        };
 
-        let mut bytes = 0;
-        for function in functions {
-            if bytes >= PAGE_BYTES {
-                let next = Some(PageStart::at(&function.id));
-                return TrafficPage { report, next };
-            }
-
-            if let Some(traffic) = recent.traffic_of(function) {
-                let name = function.id.to_string();
-                let json = serde_json::to_vec(&(&name, &traffic)).expect("all keys are simple");
-                bytes += json.len();
-                report.functions.insert(name, traffic);
-            }
-        }
-        TrafficPage { report, next: None }
+        let used = functions.iter().filter_map(|function| {
+            let traffic = recent.traffic_of(function)?;
+            Some((&function.id, (function.id.to_string(), traffic)))
+        });
+        let page = Page::fill(used);
+        page.map(|items| TrafficReport {
+            functions: items.into_iter().collect(),
+            periods,
+        })
     }
 }
 
@@ -253,32 +235,16 @@ impl RecentFunction {
     }
 }
 
-impl TrafficReport {
-    /// Asks all peers for their traffic. A peer counts as missing unless all its pages arrive.
-    pub(super) async fn of_peers(peers: &StatusPeers) -> PeerReplies<Self> {
-        let ask = |address| {
-            Self::from_pages(move |from| async move {
-                peers.call(address, &StatusQuery::Traffic { from }).await
-            })
-        };
-        peers.ask_each(ask).await
+impl PageContent for TrafficReport {
+    fn add_page(&mut self, next: Self) {
+        self.add(next);
     }
+}
 
-    /// Joins the pages of one gateway, each of which `fetch` returns.
-    pub(crate) async fn from_pages<E, F>(fetch: impl Fn(Option<PageStart>) -> F) -> Result<Self, E>
-    where
-        F: Future<Output = Result<TrafficPage, E>>,
-    {
-        let TrafficPage {
-            mut report,
-            mut next,
-        } = fetch(None).await?;
-        while next.is_some() {
-            let page = fetch(next).await?;
-            report.add(page.report);
-            next = page.next;
-        }
-        Ok(report)
+impl TrafficReport {
+    /// Asks all peers for their traffic.
+    pub(super) async fn of_peers(peers: &StatusPeers) -> PeerReplies<Self> {
+        peers.ask_pages(|from| StatusQuery::Traffic { from }).await
     }
 
     /// Adds the traffic through another gateway.

@@ -65,10 +65,10 @@ pub struct PodFacts {
     pub mesh: Option<Mesh>,
     /// Several containers run in the pod.
     pub has_sidecars: bool,
-    /// The probes of the container that runs the application.
-    pub serving: Serving,
-    /// The ports that the pod declares.
-    pub ports: PodPorts,
+    /// The probes of the container that runs the application. Replicas may share them.
+    pub serving: Arc<Serving>,
+    /// The ports that the pod declares. Replicas may share them.
+    pub ports: Arc<PodPorts>,
     /// The sum of the requests in the pod's spec, which admission may have added to its template's.
     pub total_requests: Resources,
     /// The requests, if the pod may release them or has.
@@ -89,8 +89,9 @@ pub struct PodFacts {
     pub has_running_container: bool,
     /// The step that a starting pod waits for.
     pub step: PendingStep,
-    /// The reason why the pod is pending or failing, as far as its status shows.
-    pub failure: Option<StartFailure>,
+    /// The reason why the pod is pending or failing, as far as its status shows. Boxed, since few
+    /// pods have one.
+    pub failure: Option<Box<StartFailure>>,
     /// Creation time of the pod, in Unix seconds.
     pub created_at: i64,
     /// Time at which the kubelet evicted or rejected the pod, in Unix seconds.
@@ -239,8 +240,8 @@ impl PodFacts {
             host_network: spec.host_network == Some(true),
             mesh,
             has_sidecars: serving::running_containers(spec).count() > 1,
-            serving: probes,
-            ports: traits::read_ports(spec, object.annotations()),
+            serving: Arc::new(probes),
+            ports: Arc::new(traits::read_ports(spec, object.annotations())),
             total_requests: resource_requests::of_template(spec),
             requests: PodRequests::of(object).map(Box::new),
 
@@ -255,7 +256,7 @@ impl PodFacts {
             has_started: container_statuses(&status).any(has_started),
             has_running_container,
             step: PendingStep::of(spec, &status),
-            failure: pod_failure(object),
+            failure: pod_failure(object).map(Box::new),
             created_at: object
                 .metadata
                 .creation_timestamp
@@ -281,8 +282,8 @@ impl PodFacts {
 
     /// Drops the facts that only describe the pod as a replica. The rest has a few KiB at most.
     pub fn reduce_to_caller(&mut self) {
-        self.serving.checks = None;
-        self.ports = PodPorts::default();
+        Arc::make_mut(&mut self.serving).checks = None;
+        self.ports = Arc::default();
         self.requests = None;
         self.failure = None;
     }
@@ -618,7 +619,11 @@ mod tests {
                 "spec": {"containers": [{"name": "main", "readinessProbe": {probe: {"port": 80}}}]},
             });
 
-            let checks = PodFacts::of(&decoded(&object)).unwrap().serving.checks;
+            let checks = PodFacts::of(&decoded(&object))
+                .unwrap()
+                .serving
+                .checks
+                .clone();
             assert_eq!(checks.is_some(), is_run_by_gateway, "{object}");
         }
     }

@@ -493,7 +493,7 @@ impl Index {
     }
 
     pub(crate) fn put_pod(&mut self, mut facts: PodFacts) -> Affected {
-        self.pods.share_strings(&mut facts);
+        self.pods.share_facts(&mut facts);
 
         let owner = facts.owner.clone();
         let mesh = facts.mesh;

@@ -99,7 +99,9 @@ impl<'a> WorkloadChecks<'a> {
             if pod.is_routable() {
                 return Ok(());
             }
-            let failure = pod.failure.unwrap_or_else(|| pod.step.explain());
+            let failure = pod
+                .failure
+                .map_or_else(|| pod.step.explain(), |failure| *failure);
             Err(Symptom::AgentNotReady(failure.to_string()))
         })
         .await

@@ -35,7 +35,7 @@ pub struct ReadinessCheck {
 impl Serving {
     /// Reads the probes of `container`, which is part of `spec`.
     pub fn of(spec: &PodSpec, container: &Container) -> Self {
-        let checks = if spec.host_network == Some(true) {
+        let mut checks: Option<Vec<_>> = if spec.host_network == Some(true) {
             // On the node's network, another process may answer the probes.
             None
         } else {
@@ -47,6 +47,10 @@ impl Serving {
                 .map(|probe| readiness_check(probe, container))
                 .collect()
         };
+        // Most pods have one check, and a vector starts with room for four.
+        if let Some(checks) = &mut checks {
+            checks.shrink_to_fit();
+        }
 
         let readiness_probe = container.readiness_probe.as_ref();
         let http_probe = readiness_probe.filter(|probe| probe.http_get.is_some());

@@ -103,6 +103,9 @@ fn container_ports(spec: &PodSpec, annotations: &BTreeMap<String, String>) -> Ve
             });
         }
     }
+
+    // Most pods have one port, and a vector starts with room for four.
+    ports.shrink_to_fit();
     ports
 }
 

@@ -46,7 +46,7 @@ impl FailureHistory {
         pods: &PodIndex,
         pod: &PodFacts,
     ) {
-        let (Some(evicted_at), Some(failure)) = (pod.evicted_at, &pod.failure) else {
+        let (Some(evicted_at), Some(failure)) = (pod.evicted_at, pod.failure.as_deref()) else {
             return;
         };
         let stored_pod = pods.get(&pod.uid);
@@ -172,7 +172,7 @@ impl FailureHistory {
                 .events
                 .about_after(&job.namespace, uid, last_created_at);
             denial
-                .or_else(|| ended.iter().find_map(|pod| pod.failure.as_ref()))
+                .or_else(|| ended.iter().find_map(|pod| pod.failure.as_deref()))
                 .cloned()
         } else {
             self.events.about(&job.namespace, uid).cloned()
@@ -183,13 +183,13 @@ impl FailureHistory {
     /// Returns why a pod is not ready, or `None` if neither its status nor its latest Event says.
     fn pod_failure(&self, pod: &PodFacts) -> Option<StartFailure> {
         let Some(event) = self.events.about(&pod.namespace, &pod.uid) else {
-            return pod.failure.clone();
+            return pod.failure.as_deref().cloned();
         };
 
         if event.severity == FailureSeverity::AwaitsNode {
             return match pod.stage {
                 Stage::Pending(_) => Some(event.clone()),
-                _ => pod.failure.clone(),
+                _ => pod.failure.as_deref().cloned(),
             };
         }
 
@@ -198,7 +198,7 @@ impl FailureHistory {
         let may_lack_sandbox =
             pod.ip.is_none() || (pod.host_network && pod.stage == Stage::Scheduled);
 
-        match &pod.failure {
+        match pod.failure.as_deref() {
             // The status only has the exit code; the Event says why the container was killed.
             Some(failure) if is_probe_or_hook_event => {
                 let message = format!("{}; {event}", failure.message);

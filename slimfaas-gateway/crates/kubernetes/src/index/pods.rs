@@ -76,8 +76,8 @@ impl PodIndex {
         self.by_uid.insert(uid, Box::new(pod));
     }
 
-    /// Lets a pod refer to the equal strings of another replica, so that they are stored once.
-    pub(super) fn share_strings(&self, pod: &mut PodFacts) {
+    /// Lets a pod refer to the equal facts of another replica, so that they are stored once.
+    pub(super) fn share_facts(&self, pod: &mut PodFacts) {
         let Some(replica) = self.owned_by(&pod.owner).next() else {
             return;
         };
@@ -85,6 +85,12 @@ impl PodIndex {
         let owner = replica.owner.clone();
         if pod.labels == replica.labels {
             pod.labels = replica.labels.clone();
+        }
+        if pod.serving == replica.serving {
+            pod.serving = Arc::clone(&replica.serving);
+        }
+        if pod.ports == replica.ports {
+            pod.ports = Arc::clone(&replica.ports);
         }
         if pod.namespace == owner.namespace {
             pod.namespace = Arc::clone(&owner.namespace);

@@ -220,6 +220,21 @@ fn the_end_of_a_pod_makes_its_address_new_again() {
 }
 
 #[test]
+fn replicas_share_their_ports_and_probes_only_if_those_are_equal() {
+    let mut index = index();
+    let mut changed = ready_pod("c", "StatefulSet/db", "10.0.0.3");
+    changed.reduce_to_caller();
+    index.put_pod(ready_pod("a", "StatefulSet/db", "10.0.0.1"));
+    index.put_pod(ready_pod("b", "StatefulSet/db", "10.0.0.2"));
+    index.put_pod(changed.clone());
+
+    let stored = |name: &str| index.pods.get(&uid(name)).unwrap();
+    assert!(Arc::ptr_eq(&stored("a").ports, &stored("b").ports));
+    assert!(Arc::ptr_eq(&stored("a").serving, &stored("b").serving));
+    assert_eq!(*stored("c"), changed);
+}
+
+#[test]
 fn pods_belong_to_the_workload_that_controls_them_whatever_their_names() {
     let mut index = index();
     index.put_workload(function("d1", "fib"));
@@ -312,7 +327,7 @@ fn pod_without_a_listener_is_not_ready() {
 
     // Kubernetes calls it ready, since it has no probe.
     let mut unprobed = ready_pod("a", "ReplicaSet/fib-1", "10.0.0.1");
-    unprobed.serving.answers_on = None;
+    Arc::make_mut(&mut unprobed.serving).answers_on = None;
     index.put_pod(unprobed);
     assert_eq!(states(&index, "fib"), [PodState::Starting]);
 
@@ -370,7 +385,7 @@ fn readiness_gates_and_opaque_probes_wait_for_kubernetes() {
     let mut gated = unready_pod("a", "ReplicaSet/fib-1", "10.0.0.1");
     gated.others_ready = false;
     let mut opaque = unready_pod("b", "ReplicaSet/fib-1", "10.0.0.2");
-    opaque.serving.checks = None;
+    Arc::make_mut(&mut opaque.serving).checks = None;
 
     index.put_pod(gated);
     index.put_pod(opaque.clone());
@@ -488,11 +503,11 @@ fn the_port_of_a_probe_does_not_replace_a_closed_port() {
     let mut index = index();
     index.put_workload(function("d", "fib"));
     let mut facts = ready_pod("a", "ReplicaSet/fib-1", "10.0.0.1");
-    facts.ports = ports(json!({
+    *Arc::make_mut(&mut facts.ports) = ports(json!({
         "name": "main", "ports": [{"containerPort": 5000}],
         "readinessProbe": {"httpGet": {"port": 5001}},
     }));
-    facts.serving.answers_on = Some(5001);
+    Arc::make_mut(&mut facts.serving).answers_on = Some(5001);
     index.put_pod(facts);
 
     index.put_probe_result(
@@ -717,8 +732,8 @@ fn is_routable(index: &Index) -> bool {
 /// Returns a pod of the StatefulSet `fib`, which is ready because it has no readiness probe.
 fn unprobed_pod() -> PodFacts {
     let mut pod = ready_pod("a", "StatefulSet/fib", "10.0.0.1");
-    pod.serving.answers_on = None;
-    pod.serving.has_readiness_probe = false;
+    Arc::make_mut(&mut pod.serving).answers_on = None;
+    Arc::make_mut(&mut pod.serving).has_readiness_probe = false;
     pod
 }
 
@@ -871,7 +886,7 @@ fn a_workload_without_a_port_is_ready_when_kubernetes_says_so() {
         index.put_workload(workload);
         index.advance(clock::now(), 0);
         index.put_pod(PodFacts {
-            ports: PodPorts::default(),
+            ports: Arc::default(),
             ..unprobed_pod()
         });
 
@@ -1170,7 +1185,7 @@ fn past_failures_do_not_explain_later_starts() {
     index.put_pod(running.clone());
     assert_eq!(reason(&index, 0).as_deref(), Some("ContainersNotReady"));
 
-    let failure = Some(StartFailure::new(FailureSeverity::Delayed, "Evicted", ""));
+    let failure = Some(StartFailure::new(FailureSeverity::Delayed, "Evicted", "").into());
     index.put_pod(PodFacts {
         uid: uid("b"),
         stage: Stage::Ended,
@@ -1195,7 +1210,7 @@ fn an_announced_node_explains_a_pod_until_it_is_scheduled() {
         };
         index.put_pod(PodFacts {
             stage: Stage::Pending(Some("Unschedulable".to_owned())),
-            failure: Some(StartFailure::new(Delayed, "Unschedulable", "")),
+            failure: Some(StartFailure::new(Delayed, "Unschedulable", "").into()),
             ..scheduled.clone()
         });
         assert_eq!(severity(&index), Some(Delayed));
@@ -1221,7 +1236,7 @@ fn repeated_rejections_are_broken_until_a_pod_is_admitted() {
     assert_eq!(severity(&index), Some(Slow));
 
     for (name, expected) in [("a", Delayed), ("b", Delayed), ("c", Broken)] {
-        let failure = Some(StartFailure::new(Delayed, "SysctlForbidden", ""));
+        let failure = Some(StartFailure::new(Delayed, "SysctlForbidden", "").into());
         let rejected = PodFacts {
             stage: Stage::Ended,
             failure,
@@ -1395,7 +1410,7 @@ fn a_denied_retry_replaces_the_failure_of_the_attempt_before() {
         let failed = PodFacts {
             stage: Stage::Ended,
             created_at: 20,
-            failure: Some(StartFailure::new(FailureSeverity::Delayed, "Error", "")),
+            failure: Some(StartFailure::new(FailureSeverity::Delayed, "Error", "").into()),
             ..unready_pod("a", "Job/run", "10.0.0.1")
         };
         let job = failed.owner.clone();

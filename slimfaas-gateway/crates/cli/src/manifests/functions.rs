@@ -222,7 +222,8 @@ impl<'a> SimulatedGateway<'a> {
             .filter(|(workload, _)| object["metadata"]["uid"] == *workload.uid)
             .flat_map(|(_, problems)| problems);
         for problem in problems {
-            findings.push(Finding::error(object, problem));
+            let source = self.inventory.source_of(object, &problem.key);
+            findings.push(Finding::error(source, problem));
         }
 
         // Manifests of functions alone say nothing about the gateway or its host names.

@@ -239,6 +239,21 @@ impl Inventory {
         own.map(NamespaceAnnotations::of).unwrap_or_default()
     }
 
+    /// Returns the Namespace from which a workload inherits the annotation `key`, or else the
+    /// workload.
+    pub(super) fn source_of<'a>(&'a self, workload: &'a Value, key: &str) -> &'a Value {
+        let has_key = |object: &Value| object["metadata"]["annotations"].get(key).is_some();
+        let is_own = has_key(pod_template(workload))
+            || (annotations::WORKLOAD_ANNOTATIONS.contains(&key) && has_key(workload));
+        if is_own || !annotations::INHERITED.contains(&key) {
+            return workload;
+        }
+
+        self.of_kind("Namespace")
+            .find(|object| name(object) == namespace(workload) && has_key(object))
+            .unwrap_or(workload)
+    }
+
     /// Returns the group of a whole namespace.
     pub(super) fn group_of(&self, namespace: &str) -> Option<&str> {
         annotations::group_name(self.namespaces.get(namespace)?)

@@ -371,7 +371,7 @@ fn check_workload(
     }
 }
 
-/// Checks the names of a Namespace's annotations. Its members report their values.
+/// Checks the names of a Namespace's annotations. Their values are parsed with its members.
 fn check_namespace(inventory: &Inventory, object: &Value) -> Result<(), Misplacement> {
     let own = slimfaas_annotations(object);
     check_group_name(&own)?;

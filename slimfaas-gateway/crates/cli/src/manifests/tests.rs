@@ -1012,6 +1012,26 @@ fn a_group_without_a_service_is_only_a_warning_on_a_cluster() {
 }
 
 #[test]
+fn reports_an_invalid_annotation_once_and_where_it_is() {
+    let group = annotated(namespace(), "Group", "shop");
+
+    let report = as_group(vec![
+        annotated(group, "Schedule", "{"),
+        deployment("web", "serve"),
+        deployment("api", "serve"),
+        on_pods(deployment("mailer", "send"), "Schedule", "{"),
+    ]);
+
+    let objects: Vec<_> = report
+        .findings
+        .iter()
+        .filter(|finding| finding.message.starts_with("SlimFaas/Schedule: "))
+        .map(|finding| finding.object.as_str())
+        .collect();
+    assert_eq!(objects, ["Deployment shop/mailer", "Namespace shop"]);
+}
+
+#[test]
 fn finds_misplaced_annotations_of_groups() {
     let web = || deployment("web", "serve");
     for (object, expected) in [

@@ -12,7 +12,7 @@ use slimfaas_model::access::visibility::Trust;
 use super::finding::{Finding, Severity};
 use super::gateway::Gateway;
 use super::inventory::Inventory;
-use super::manifest::{is_function, items, name, namespace, pod_labels, template, typed};
+use super::manifest::{is_function, items, name, namespace, pod_labels, template, title, typed};
 use super::relays;
 use super::variables::VariableSources;
 
@@ -187,44 +187,50 @@ fn examine_pod_security(inventory: &Inventory, gateway: &Gateway, findings: &mut
 
 /// Warns if a gateway is behind an ingress whose clients it cannot tell apart.
 fn examine_clients(inventory: &Inventory, gateway: &Gateway, findings: &mut Vec<Finding>) {
-    let ingresses = inventory.ingresses_of(&gateway.object);
-    let problem = ingresses
-        .into_iter()
-        .find_map(|ingress| client_problem(inventory, gateway, ingress));
-    if let Some(message) = problem {
-        findings.push(Finding::warning(&gateway.object, message));
+    for ingress in inventory.ingresses_of(&gateway.object) {
+        // Without a published address, as in manifests, any controller may be the right one.
+        let mut controllers = inventory.controllers_of(ingress);
+        if controllers.is_empty() {
+            controllers.extend(&inventory.objects);
+        }
+        controllers.retain(|object| recognizes_as_ingress(gateway, object));
+
+        let (trusted, untrusted): (Vec<&Value>, Vec<&Value>) = controllers
+            .into_iter()
+            .partition(|controller| trusts_namespace_of(gateway, controller));
+
+        if trusted.is_empty() {
+            if let Some(message) = client_problem(gateway, &untrusted) {
+                findings.push(Finding::warning(&gateway.object, message));
+            }
+            continue;
+        }
+        for controller in untrusted {
+            let message = format!(
+                "does not trust the {}; if that controller serves the {}, the gateway cannot tell \
+                 its clients apart, so add its namespace to SlimFaas__ProxyNamespaces",
+                title(controller),
+                title(ingress)
+            );
+            findings.push(Finding::new(Severity::Note, &gateway.object, message));
+        }
     }
 }
 
-/// Returns why a gateway cannot tell the clients of an Ingress apart.
-fn client_problem(
-    inventory: &Inventory,
-    gateway: &Gateway,
-    ingress: &Value,
-) -> Option<&'static str> {
-    // Without a published address, as in manifests, any controller may be the right one.
-    let mut controllers = inventory.controllers_of(ingress);
-    if controllers.is_empty() {
-        controllers.extend(&inventory.objects);
-    }
-    controllers.retain(|object| recognizes_as_ingress(gateway, object));
+fn trusts_namespace_of(gateway: &Gateway, controller: &Value) -> bool {
+    let name = namespace(controller).to_owned();
+    name == gateway.config.namespace || gateway.config.proxy_namespaces.contains(&name)
+}
 
-    let config = &gateway.config;
-    let is_trusted = controllers.iter().any(|controller| {
-        let name = namespace(controller).to_owned();
-        name == config.namespace || config.proxy_namespaces.contains(&name)
-    });
-    if is_trusted {
-        return None;
-    }
-
+/// Returns why a gateway that trusts none of an Ingress's `controllers` cannot tell its clients apart.
+fn client_problem(gateway: &Gateway, controllers: &[&Value]) -> Option<&'static str> {
     // A declared network is not enough for a pod that the gateway sees.
     if !controllers.is_empty() {
         Some(
             "is behind an ingress, but does not trust the namespace of its controller, so all \
              external callers count as one client; add that namespace to SlimFaas__ProxyNamespaces",
         )
-    } else if config.trusted_proxies.is_empty() {
+    } else if gateway.config.trusted_proxies.is_empty() {
         Some(
             "is behind an ingress, but does not recognize its controller in the namespaces that it \
              watches, so all external callers count as one client, and one of them can fill the \

@@ -1852,5 +1852,12 @@ fn the_published_address_tells_which_controller_serves_an_ingress() {
         let warning = messages.find(|message| message.contains("count as one client"));
         let option = warning.and_then(|message| message.rsplit(' ').next());
         assert_eq!(option, expected, "{address}");
+
+        // No Service has this address, so the controller that is not trusted may be the right one.
+        let names_candidate = findings.iter().any(|finding| {
+            finding.severity == Severity::Note
+                && finding.message.contains("Deployment edge/ingress-nginx")
+        });
+        assert_eq!(names_candidate, address == "192.0.2.4", "{address}");
     }
 }

@@ -57,6 +57,13 @@ pub(crate) enum RemoteError {
          annotate the Namespace with SlimFaas/Group=NAME, which `slimfaas check --as-group` previews"
     )]
     NotServed(String),
+    /// The only candidates are in other namespaces, and any tenant could have created them.
+    #[error(
+        "found gateways only in {0}, so name their namespace with --namespace if you trust them; \
+         they have no cluster-wide role, or you may not read its binding, so they could be a \
+         tenant's pods"
+    )]
+    Unverified(String),
     /// The options fit more than one installation.
     #[error("the cluster has several installations ({0}), so select one with --namespace")]
     Ambiguous(String),
@@ -194,7 +201,8 @@ impl RemoteCluster {
     }
 
     /// Lists the gateways in the namespace, or else those that serve it. Any tenant can run a pod
-    /// that looks like a gateway, so a cluster-wide installation takes precedence over all others.
+    /// that looks like a gateway, so a cluster-wide installation takes precedence, and no other is
+    /// accepted outside of the namespace.
     async fn candidates(&self) -> Result<Vec<Pod>, RemoteError> {
         let running = ListParams::default()
             .labels(GATEWAYS)
@@ -214,24 +222,39 @@ impl RemoteCluster {
         let visible = listed.unwrap_or_default();
         let serving = self.serving(&visible).await?;
 
-        let mut cluster_wide = Vec::new();
-        for installation in serving.chunk_by(|left, right| left.namespace() == right.namespace()) {
-            if self.is_cluster_wide(&installation[0]).await? {
-                cluster_wide.extend_from_slice(installation);
-            }
+        let cluster_wide = self.cluster_wide(&serving).await?;
+        if !cluster_wide.is_empty() {
+            return Ok(cluster_wide);
+        }
+        if !local.is_empty() || visible.is_empty() {
+            return Ok(local);
         }
 
-        if !cluster_wide.is_empty() {
-            Ok(cluster_wide)
-        } else if !local.is_empty() {
-            Ok(local)
-        } else if self.namespace.is_none() || visible.is_empty() {
-            Ok(visible)
-        } else if serving.is_empty() {
-            Err(RemoteError::NotServed(namespaces_of(&visible).join(", ")))
-        } else {
-            Ok(serving)
+        if self.namespace.is_some() {
+            return Err(if serving.is_empty() {
+                RemoteError::NotServed(namespaces_of(&visible).join(", "))
+            } else {
+                RemoteError::Unverified(namespaces_of(&serving).join(", "))
+            });
         }
+
+        // The namespace of the context is often `default`, which need not be served.
+        let cluster_wide = self.cluster_wide(&visible).await?;
+        if cluster_wide.is_empty() {
+            return Err(RemoteError::Unverified(namespaces_of(&visible).join(", ")));
+        }
+        Ok(cluster_wide)
+    }
+
+    /// Returns the `gateways` that belong to cluster-wide installations.
+    async fn cluster_wide(&self, gateways: &[Pod]) -> Result<Vec<Pod>, RemoteError> {
+        let mut found = Vec::new();
+        for installation in gateways.chunk_by(|left, right| left.namespace() == right.namespace()) {
+            if self.is_cluster_wide(&installation[0]).await? {
+                found.extend_from_slice(installation);
+            }
+        }
+        Ok(found)
     }
 
     /// Returns the `gateways` that claim to serve the namespace, or none if the user may not read it.
@@ -675,6 +698,52 @@ mod tests {
         assert!(matches!(
             origin_with(&[]).await,
             Err(RemoteError::NoWorkloads(_))
+        ));
+    }
+
+    /// Looks for a gateway without `--namespace`, where each of the `namespaces` has a pod with its
+    /// label. Only that in `slimfaas` has the chart's ClusterRoleBinding.
+    async fn gateway_among(namespaces: &'static [&str]) -> Result<RemoteGateway, RemoteError> {
+        let pod = |namespace: &&str| {
+            json!({
+                "metadata": {"namespace": namespace, "name": "slimfaas-0", "uid": namespace},
+                "spec": {"serviceAccountName": "slimfaas", "containers": []},
+            })
+        };
+        let pods: Vec<Value> = namespaces.iter().map(pod).collect();
+        let binding = json!({
+            "metadata": {},
+            "roleRef": {"apiGroup": "", "kind": "ClusterRole", "name": "slimfaas-slimfaas"},
+            "subjects": [{"kind": "ServiceAccount", "namespace": "slimfaas", "name": "slimfaas"}],
+        });
+
+        let server = tower::service_fn(move |request: http::Request<Body>| {
+            let (code, body) = match request.uri().path() {
+                "/api/v1/pods" => (200, json!({"metadata": {}, "items": pods})),
+                "/api/v1/namespaces/default/pods" => (200, json!({"metadata": {}, "items": []})),
+                path if path.ends_with("/slimfaas-slimfaas") => (200, binding.clone()),
+                _ => (FORBIDDEN, json!({"code": FORBIDDEN, "metadata": {}})),
+            };
+
+            let response = http::Response::builder().status(code);
+            std::future::ready(response.body(Body::from(body.to_string().into_bytes())))
+        });
+        let cluster = RemoteCluster {
+            client: Client::new(server, "default"),
+            namespace: None,
+        };
+
+        cluster.gateway().await
+    }
+
+    #[tokio::test]
+    async fn accepts_only_a_cluster_wide_gateway_from_another_namespace() {
+        let found = gateway_among(&["rival", "slimfaas"]).await.unwrap();
+        assert_eq!(found.namespace(), "slimfaas");
+
+        assert!(matches!(
+            gateway_among(&["rival"]).await,
+            Err(RemoteError::Unverified(_))
         ));
     }
 }

@@ -92,6 +92,8 @@ pub struct Workload {
     /// The resource that receives the stop: the workload itself, or its controller. The generation,
     /// the replicas, their writers and the record are then those of that resource.
     pub operator: Option<Box<OperatorResource>>,
+    /// The workload's own `spec.replicas`, if it stops through its controller.
+    pub operated_replicas: Option<u32>,
 }
 
 /// The parts of a pod template from which a function is derived.
@@ -187,6 +189,7 @@ impl Workload {
             recreates: false,
             first_ordinal: 0,
             operator: None,
+            operated_replicas: None,
         };
 
         // Without its template, a workload can only be restored, and may have an exclusive claim.

@@ -157,6 +157,7 @@ impl Workload {
                 ..self.lifecycle
             },
             operator: resource.operator.clone(),
+            operated_replicas: Some(self.replicas_requested),
             ..self
         }
     }

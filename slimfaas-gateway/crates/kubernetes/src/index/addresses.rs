@@ -94,10 +94,9 @@ impl Index {
 
             let candidates = wake_services(workload, service, ports);
             for (position, candidate) in (0..).zip(candidates) {
-                let is_needed = position < replicas;
+                let is_needed = position < replicas.max(workload.operated_replicas.unwrap_or(0));
                 match services.get(&candidate.name()) {
-                    // At zero, the watch may not show the record of the former replicas yet.
-                    Some(existing) if is_needed || workload.replicas_requested == 0 => {
+                    Some(existing) if is_needed || may_regain_replicas(workload) => {
                         let frontend = self.wake_frontend(workload, route, existing, candidate);
                         addresses.frontends.push(frontend);
                     }
@@ -210,6 +209,16 @@ impl Index {
         self.pods
             .of_workload(workload)
             .filter(move |pod| has_replicas && pod.facts.can_serve())
+    }
+}
+
+/// Returns whether a workload may have more replicas when it is awake than it shows now.
+fn may_regain_replicas(workload: &Workload) -> bool {
+    match workload.operated_replicas {
+        // The record is about the resource, whose operator scales the workload at its own pace.
+        Some(replicas) => replicas == 0 || workload.replicas_ready == 0,
+        // At zero, the watch may not show the record of the former replicas yet.
+        None => workload.replicas_requested == 0,
     }
 }
 

@@ -168,7 +168,8 @@ fn bound_services<'a>(
 fn pods_when_awake(workload: &Workload, spec: &FunctionSpec) -> u32 {
     let sleep = record_rules::current_sleep(workload, spec);
     let replicas = sleep.map_or(workload.replicas_requested, |sleep| sleep.from);
-    replicas.max(spec.replicas_at_start)
+    let operated = workload.operated_replicas.unwrap_or(0);
+    replicas.max(operated).max(spec.replicas_at_start)
 }
 
 /// Returns the namespace and the name of a workload's group.

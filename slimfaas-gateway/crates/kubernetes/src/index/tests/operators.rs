@@ -215,6 +215,42 @@ fn an_owned_workload_stops_through_its_resource() {
 }
 
 #[test]
+fn each_pod_of_an_owned_workload_keeps_its_name_through_a_sleep() {
+    let mut index = index_with_group();
+    let headless = json!({
+        "metadata": {"uid": "peers", "namespace": DEMO, "name": "peers"},
+        "spec": {"selector": {"app": "server"}, "clusterIP": "None", "ports": [{"port": 5000}]},
+    });
+    index.set_service(&"peers".into(), ServiceFacts::of(decoded(&headless)));
+
+    let addresses_at = |index: &mut Index, size, replicas| {
+        index.put_workload(with_workload(size, &json!({})));
+        index.put_workload(Workload {
+            replicas_requested: replicas,
+            replicas_ready: replicas,
+            ..owned("server")
+        });
+        let routes = index.plan(&id("server")).unwrap().traffic.routes;
+        index.addresses(&id("server"), &routes, 1)
+    };
+
+    let missing = addresses_at(&mut index, 3, 3).missing_wake_services;
+    assert_eq!(missing.len(), 3);
+    for service in missing {
+        let mut object = service.manifest(&Default::default());
+        object["metadata"]["uid"] = json!(service.name());
+        index.set_service(&service.name().into(), ServiceFacts::of(decoded(&object)));
+    }
+
+    // Asleep, woken before the operator has acted, awake, and scaled down by its owner.
+    for (size, replicas, names) in [(0, 0, 3), (3, 0, 3), (3, 3, 3), (2, 2, 2)] {
+        let addresses = addresses_at(&mut index, size, replicas);
+        assert_eq!(addresses.frontends.len(), names, "{size} {replicas}");
+        assert_eq!(addresses.obsolete_wake_services.len(), 3 - names);
+    }
+}
+
+#[test]
 fn a_sibling_an_opt_out_or_data_keeps_an_owned_workload_up() {
     let opted_out = with_workload(3, &json!({"SlimFaas/Function": "false"}));
     let mut deletes_claims = owned("server");

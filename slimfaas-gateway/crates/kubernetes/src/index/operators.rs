@@ -158,6 +158,12 @@ pub(super) fn operated_state(
     let mut own_pods = pods.of_workload(workload).peekable();
     let are_pods_ready = own_pods.peek().is_some() && own_pods.all(TrackedPod::is_ready);
 
+    // Each connection waits for a pod of its own role, so a broken replica need not delay it. Pods
+    // without roles may need each other for a quorum.
+    let serves_roles = !resource.row.role_labels.is_empty()
+        && workload.replicas_requested > 0
+        && lacks_only_broken_pods(pods, workload);
+
     let mut pods_by_service = BTreeMap::new();
     for service in &parsed.services {
         if workload.is_selected_by_role(service) {
@@ -169,8 +175,22 @@ pub(super) fn operated_state(
         }
     }
     Some(OperatedState {
-        is_ready,
+        is_ready: is_ready || serves_roles,
         has_assigned_roles: resource.row.ready_condition.is_some() && is_ready && are_pods_ready,
         pods_by_service,
     })
+}
+
+/// Returns whether some pods of a workload are ready, and all others cannot start.
+fn lacks_only_broken_pods(pods: &PodIndex, workload: &Workload) -> bool {
+    let mut has_ready = false;
+    let mut has_broken = false;
+    for pod in pods.of_workload(workload) {
+        match &pod.facts.failure {
+            _ if pod.is_ready() => has_ready = true,
+            Some(failure) if failure.is_broken() => has_broken = true,
+            _ => return false,
+        }
+    }
+    has_ready && has_broken
 }

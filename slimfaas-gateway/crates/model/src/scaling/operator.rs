@@ -73,7 +73,7 @@ pub struct OperatedPods {
 /// The state of a member that its operator stops and starts. It counts as one replica.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct OperatedState {
-    /// The row's readiness condition holds.
+    /// The row's readiness condition holds, or the row has roles and only broken pods are not ready.
     pub is_ready: bool,
     /// The row has a readiness condition, which holds, and all pods are ready.
     pub has_assigned_roles: bool,

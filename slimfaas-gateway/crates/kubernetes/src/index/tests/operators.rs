@@ -192,6 +192,33 @@ fn a_role_is_lacking_only_once_the_resource_and_all_its_pods_are_ready() {
 }
 
 #[test]
+fn a_wake_waits_for_a_slow_replica_but_not_for_a_broken_one() {
+    use FailureSeverity::{Broken, CrashLoop, Delayed};
+
+    for (has_primary, severity, expected) in [
+        (true, Some(Broken), true),
+        (true, Some(CrashLoop), true),
+        (true, Some(Delayed), false),
+        (true, None, false),
+        (false, Some(Broken), false),
+    ] {
+        let mut index = index_with_group();
+        index.put_workload(with_pods(&json!({})));
+        if has_primary {
+            index.put_pod(ready_pod("1", "Db/db", "10.0.0.1"));
+        }
+        index.put_pod(PodFacts {
+            failure: severity.map(|severity| StartFailure::new(severity, "Error", "").into()),
+            ..unready_pod("2", "Db/db", "10.0.0.2")
+        });
+
+        let state = index.report(&id("db")).unwrap().workload.operated.unwrap();
+        assert_eq!(state.is_ready, expected, "{has_primary} {severity:?}");
+        assert!(!state.has_assigned_roles);
+    }
+}
+
+#[test]
 fn an_owned_workload_stops_through_its_resource() {
     let mut index = index_with_group();
     index.put_workload(owned("server"));

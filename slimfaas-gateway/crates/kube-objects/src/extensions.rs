@@ -6,13 +6,18 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 
 use http::Uri;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind};
 use serde_json::Value;
 use slimfaas_model::function::FunctionId;
+use slimfaas_model::plan::ServiceTraits;
 
 use crate::object::Uid;
+
+/// The default range of node ports.
+const NODE_PORTS: RangeInclusive<u16> = 30000..=32767;
 
 /// A cluster-scoped kind that extends the API server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -90,26 +95,46 @@ impl ExtensionKind {
 pub enum CalledService {
     /// By its namespace and name.
     Named(FunctionId),
-    /// By an address, which may be its cluster IP.
+    /// By an address, which may be its cluster IP or that of its load balancer.
     At(IpAddr),
+    /// By a port of any host, which may be a node.
+    NodePort(u16),
 }
 
-/// Returns the Service that a client configuration may mean, by reference or in its URL.
-fn called_service(config: &Value) -> Option<CalledService> {
-    if let Some(url) = config["url"].as_str() {
-        return service_in_url(url);
+impl CalledService {
+    /// Returns the references to a Service that do not show its namespace.
+    pub fn without_name(service: &ServiceTraits) -> impl Iterator<Item = Self> {
+        let addresses = service.addresses.iter().chain(&service.balancer_addresses);
+        let node_ports = service.node_ports.iter().copied().map(Self::NodePort);
+        addresses.copied().map(Self::At).chain(node_ports)
+    }
+}
+
+/// Returns the Services that a client configuration may mean, by reference or in its URL.
+fn called_services(config: &Value) -> Vec<CalledService> {
+    if let Some(url) = config["url"]
+        .as_str()
+        .and_then(|url| url.parse::<Uri>().ok())
+    {
+        let node_port = url.port_u16().filter(|port| NODE_PORTS.contains(port));
+        let mut services = Vec::from_iter(url.host().and_then(service_at));
+        services.extend(node_port.map(CalledService::NodePort));
+        return services;
     }
 
-    let namespace = config["service"]["namespace"].as_str()?;
-    let name = config["service"]["name"].as_str()?;
-    Some(CalledService::Named(FunctionId::new(namespace, name)))
+    let service = &config["service"];
+    match (service["namespace"].as_str(), service["name"].as_str()) {
+        (Some(namespace), Some(name)) => {
+            vec![CalledService::Named(FunctionId::new(namespace, name))]
+        }
+        _ => Vec::new(),
+    }
 }
 
-/// Returns the Service of a URL whose host is an address, `NAME.NAMESPACE`, or has the labels
+/// Returns the Service of a host that is an address, `NAME.NAMESPACE`, or has the labels
 /// `NAME.NAMESPACE.svc`. The name of a pod may precede those, and any cluster domain may follow.
-fn service_in_url(url: &str) -> Option<CalledService> {
-    let url: Uri = url.parse().ok()?;
-    let host = url.host()?.to_ascii_lowercase();
+fn service_at(host: &str) -> Option<CalledService> {
+    let host = host.to_ascii_lowercase();
     if let Ok(address) = host.trim_matches(['[', ']']).parse() {
         return Some(CalledService::At(address));
     }
@@ -139,7 +164,7 @@ impl ExtensionFacts {
     /// Extracts the facts, or returns `None` if the object refers to no Service.
     pub fn of(kind: ExtensionKind, object: DynamicObject) -> Option<Self> {
         let configs = kind.client_configs(&object.data).into_iter();
-        let services: BTreeSet<CalledService> = configs.filter_map(called_service).collect();
+        let services: BTreeSet<CalledService> = configs.flat_map(called_services).collect();
         if services.is_empty() {
             return None;
         }

@@ -7,9 +7,10 @@ pub mod slice;
 pub mod wake_service;
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Service, ServicePort as PortObject, ServiceSpec};
+use k8s_openapi::api::core::v1::{Service, ServicePort as PortObject, ServiceSpec, ServiceStatus};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use slimfaas_config::annotations;
 use slimfaas_model::function::{FunctionId, WorkloadKind};
@@ -117,7 +118,7 @@ impl ServiceFacts {
             includes_unready_pods: spec.publish_not_ready_addresses == Some(true),
             ip_families: spec.ip_families.take().unwrap_or_default(),
             balancer_targets,
-            traits: read_traits(metadata.name?, balancer_targets, spec),
+            traits: read_traits(metadata.name?, balancer_targets, spec, object.status),
         })
     }
 
@@ -169,12 +170,17 @@ fn read_traits(
     name: String,
     balancer_targets: BalancerTargets,
     spec: ServiceSpec,
+    status: Option<ServiceStatus>,
 ) -> ServiceTraits {
     let cluster_ips = spec.cluster_ips.iter().flatten();
     // A headless Service needs no ports.
     let ports = spec.ports.unwrap_or_default();
     let selector = spec.selector.unwrap_or_default();
     let has_other_protocols = ports.iter().any(|port| !is_tcp(port.protocol.as_deref()));
+    let node_ports = ports
+        .iter()
+        .filter_map(|port| valid_port(port.node_port?))
+        .collect();
 
     // `collect` would reuse the allocation of the decoded ports, which is several times as large.
     let mut tcp_ports = Vec::with_capacity(ports.len());
@@ -185,6 +191,8 @@ fn read_traits(
         has_other_protocols,
         ports: tcp_ports,
         addresses: cluster_ips.filter_map(|ip| ip.parse().ok()).collect(),
+        balancer_addresses: balancer_addresses(status),
+        node_ports,
         is_headless: spec.cluster_ip.as_deref() == Some("None"),
         selects_one_pod: selector.contains_key(POD_NAME_LABEL)
             || selector.contains_key(POD_INDEX_LABEL),
@@ -193,6 +201,15 @@ fn read_traits(
         has_pod_load_balancer: balancer_targets == BalancerTargets::Pods,
         has_subsets: false,
     }
+}
+
+fn balancer_addresses(status: Option<ServiceStatus>) -> Vec<IpAddr> {
+    let entries = status.and_then(|status| status.load_balancer?.ingress);
+    entries
+        .iter()
+        .flatten()
+        .filter_map(|entry| entry.ip.as_ref()?.parse().ok())
+        .collect()
 }
 
 /// Returns whether an ALB or an NLB registers the addresses of the Service's pods.

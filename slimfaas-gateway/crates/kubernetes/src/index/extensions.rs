@@ -67,7 +67,7 @@ impl ApiExtensions {
             return true;
         }
 
-        // Addresses sort after names. Few extensions have one, whereas Services can be many.
+        // Addresses and ports sort after names. Few extensions have one, whereas Services can be many.
         let first_address = CalledService::At(Ipv4Addr::UNSPECIFIED.into());
         self.by_service
             .starting_at(first_address)
@@ -75,10 +75,10 @@ impl ApiExtensions {
             .any(|called| *called == *namespace)
     }
 
-    /// Returns whether the API server calls a Service by its cluster IP.
+    /// Returns whether the API server calls a Service by an address or a node port.
     pub(super) fn calls_address_of(&self, service: &ServiceTraits) -> bool {
-        let mut addresses = service.addresses.iter().copied().map(CalledService::At);
-        addresses.any(|address| self.by_service.get(&address).next().is_some())
+        CalledService::without_name(service)
+            .any(|called| self.by_service.get(&called).next().is_some())
     }
 
     /// Returns the title of an extension that calls one of a workload's `services`, unless the
@@ -104,15 +104,14 @@ impl ApiExtensions {
 /// Returns all ways to refer to a Service.
 fn references_to(namespace: &str, service: &ServiceTraits) -> impl Iterator<Item = CalledService> {
     let name = CalledService::Named(FunctionId::new(namespace, &service.name));
-    let addresses = service.addresses.iter().copied().map(CalledService::At);
-    std::iter::once(name).chain(addresses)
+    std::iter::once(name).chain(CalledService::without_name(service))
 }
 
 fn namespaces_of(called: &CalledService, services: &ServiceIndex) -> Vec<Arc<str>> {
     match called {
         CalledService::Named(id) => vec![Arc::clone(&id.namespace)],
-        CalledService::At(address) => services
-            .at(*address)
+        CalledService::At(_) | CalledService::NodePort(_) => services
+            .called_as(called)
             .map(|service| service.namespace.as_str().into())
             .collect(),
     }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use slimfaas_kube_objects::destination_rule::RuleHost;
+use slimfaas_kube_objects::extensions::CalledService;
 use slimfaas_kube_objects::ingress::IngressFacts;
 use slimfaas_kube_objects::object::Uid;
 use slimfaas_kube_objects::services::{BalancerTargets, ServiceFacts};
@@ -34,7 +35,8 @@ pub(crate) struct ServiceIndex {
     by_uid: BTreeMap<Uid, Arc<ServiceFacts>>,
     /// Holds the Services themselves, since each new function scans those of its namespace.
     by_namespace: BTreeMap<String, BTreeMap<Uid, Arc<ServiceFacts>>>,
-    by_address: MultiMap<IpAddr, Uid>,
+    /// The Services by their cluster IPs, the IPs of their load balancers, and their node ports.
+    by_reference: MultiMap<CalledService, Uid>,
     /// Wake Services and those without a selector, by the function that they name.
     by_function: MultiMap<FunctionId, Uid>,
     /// The workloads that a Service selects, by namespace; cleared when they may have changed.
@@ -93,8 +95,8 @@ impl ServiceIndex {
             if others.is_empty() {
                 self.by_namespace.remove(&old.namespace);
             }
-            for address in &old.traits.addresses {
-                self.by_address.remove(address, uid);
+            for reference in CalledService::without_name(&old.traits) {
+                self.by_reference.remove(&reference, uid);
             }
             if let Some(selected) = self.selected_workloads.get_mut(&old.namespace) {
                 selected.remove(uid);
@@ -103,8 +105,8 @@ impl ServiceIndex {
         if let Some(new) = &new {
             let others = self.by_namespace.entry(new.namespace.clone()).or_default();
             others.insert(Uid::clone(uid), Arc::clone(new));
-            for address in &new.traits.addresses {
-                self.by_address.insert(*address, Uid::clone(uid));
+            for reference in CalledService::without_name(&new.traits) {
+                self.by_reference.insert(reference, Uid::clone(uid));
             }
         }
 
@@ -265,8 +267,19 @@ impl ServiceIndex {
 
     /// Returns the Services with this cluster IP.
     pub(super) fn at(&self, ip: IpAddr) -> impl Iterator<Item = &Arc<ServiceFacts>> {
-        self.by_address
-            .get(&ip)
+        self.by_reference
+            .get(&CalledService::At(ip))
+            .filter_map(|uid| self.by_uid.get(uid))
+            .filter(move |service| service.traits.addresses.contains(&ip))
+    }
+
+    /// Returns the Services with the address or the node port in a `reference`.
+    pub(super) fn called_as(
+        &self,
+        reference: &CalledService,
+    ) -> impl Iterator<Item = &Arc<ServiceFacts>> {
+        self.by_reference
+            .get(reference)
             .filter_map(|uid| self.by_uid.get(uid))
     }
 

@@ -2,6 +2,7 @@ mod operators;
 mod work;
 
 use serde_json::{Value, json};
+use slimfaas_kube_objects::extensions::ExtensionKind;
 use slimfaas_kube_objects::failure::{PendingStep, StartEvent};
 use slimfaas_kube_objects::fixtures::decoded;
 use slimfaas_kube_objects::pod_spec::traits;
@@ -9,7 +10,7 @@ use slimfaas_model::access::caller::Caller;
 use slimfaas_model::access::visibility::Trust;
 use slimfaas_model::failure::{FailureSeverity, StartFailure};
 use slimfaas_model::function::WorkloadKind;
-use slimfaas_model::plan::{Mesh, PodPorts};
+use slimfaas_model::plan::{Conflict, Mesh, PodPorts};
 use slimfaas_model::problem::Problem;
 use slimfaas_model::scaling::autoscaler::Autoscaler;
 use slimfaas_model::scaling::workload::WakeStep;
@@ -1384,6 +1385,46 @@ fn index_with_group() -> Index {
     let mut index = index();
     index.set_namespace(DEMO, NamespaceAnnotations::of(&group.into()));
     index
+}
+
+#[test]
+fn a_webhook_behind_a_load_balancer_or_a_node_port_keeps_its_group_up() {
+    let service = json!({
+        "metadata": {"uid": "s", "namespace": DEMO, "name": "policy"},
+        "spec": {
+            "type": "LoadBalancer", "selector": {"app": "policy"},
+            "ports": [{"port": 443, "targetPort": 5000, "nodePort": 30443}],
+        },
+        "status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.7"}]}},
+    });
+
+    for (url, is_called) in [
+        ("https://192.0.2.7/validate", true),
+        ("https://192.0.2.8/validate", false),
+        ("https://192.0.2.8:30443", true),
+        ("https://nodes.cluster.example:30443", true),
+        ("https://nodes.cluster.example:30444", false),
+    ] {
+        let mut index = index_with_group();
+        for name in ["policy", "db"] {
+            index.put_workload(stateful_set(name, name));
+        }
+        index.set_service(&uid("s"), ServiceFacts::of(decoded(&service)));
+
+        let webhook = json!({
+            "metadata": {"uid": "w", "name": "policy"},
+            "webhooks": [{"clientConfig": {"url": url}}],
+        });
+        let facts = ExtensionFacts::of(ExtensionKind::ValidatingWebhooks, decoded(&webhook));
+        let affected = index.set_extension(&uid("w"), facts);
+
+        let conflicts = index.plan(&id("policy")).unwrap().conflicts;
+        let stays_up = conflicts
+            .iter()
+            .any(|conflict| matches!(conflict, Conflict::CalledByApiServer(_)));
+        assert_eq!(stays_up, is_called, "{url}: {conflicts:?}");
+        assert_eq!(affected.contains(&id("db")), is_called, "{url}");
+    }
 }
 
 #[test]

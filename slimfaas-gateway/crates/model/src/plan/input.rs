@@ -256,6 +256,10 @@ pub struct ServiceTraits {
     pub has_other_protocols: bool,
     /// The cluster IPs.
     pub addresses: Vec<IpAddr>,
+    /// The addresses of its load balancer.
+    pub balancer_addresses: Vec<IpAddr>,
+    /// Its ports on each node.
+    pub node_ports: Vec<u16>,
     /// `clusterIP` is `None`.
     pub is_headless: bool,
     /// The selector names one pod of a StatefulSet.

@@ -74,24 +74,24 @@ impl PageStart {
 
 /// A part of one gateway's answer about all functions, which fits into a reply to a peer.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Page<T> {
+pub(crate) struct ReplyPage<T> {
     content: T,
     /// `None` on the last page.
     next: Option<PageStart>,
 }
 
-/// The content of a [`Page`].
-pub(crate) trait PageContent {
+/// The content of a [`ReplyPage`].
+pub(crate) trait ReplyContent {
     fn add_page(&mut self, next: Self);
 }
 
-impl<T> PageContent for Vec<T> {
+impl<T> ReplyContent for Vec<T> {
     fn add_page(&mut self, next: Self) {
         self.extend(next);
     }
 }
 
-impl<T: Serialize> Page<Vec<T>> {
+impl<T: Serialize> ReplyPage<Vec<T>> {
     /// Fills a page with the first `items`, which are sorted by their functions.
     pub(crate) fn fill<'a>(items: impl Iterator<Item = (&'a FunctionId, T)>) -> Self {
         let mut content = Vec::new();
@@ -114,16 +114,16 @@ impl<T: Serialize> Page<Vec<T>> {
     }
 }
 
-impl<T> Page<T> {
-    pub(crate) fn map<U>(self, convert: impl FnOnce(T) -> U) -> Page<U> {
-        Page {
+impl<T> ReplyPage<T> {
+    pub(crate) fn map<U>(self, convert: impl FnOnce(T) -> U) -> ReplyPage<U> {
+        ReplyPage {
             content: convert(self.content),
             next: self.next,
         }
     }
 }
 
-impl<T: PageContent> Page<T> {
+impl<T: ReplyContent> ReplyPage<T> {
     /// Joins the pages of one gateway, each of which `fetch` returns.
     pub(crate) async fn join<E, F>(fetch: impl Fn(Option<PageStart>) -> F) -> Result<T, E>
     where
@@ -226,12 +226,12 @@ impl StatusPeers {
     }
 
     /// Asks all peers for all pages of a `query`. A peer counts as missing unless each one arrives.
-    pub(crate) async fn ask_pages<T: PageContent + DeserializeOwned>(
+    pub(crate) async fn ask_pages<T: ReplyContent + DeserializeOwned>(
         &self,
         query: fn(Option<PageStart>) -> StatusQuery,
     ) -> PeerReplies<T> {
         let ask = |address| {
-            Page::<T>::join(move |from| async move { self.call(address, &query(from)).await })
+            ReplyPage::<T>::join(move |from| async move { self.call(address, &query(from)).await })
         };
         self.ask_each(ask).await
     }

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use slimfaas_model::function::FunctionId;
 
 use super::{History, ReplicaStep};
-use crate::peers::{Page, PageStart, PeerReplies, StatusPeers, StatusQuery};
+use crate::peers::{PageStart, PeerReplies, ReplyPage, StatusPeers, StatusQuery};
 
 /// The replica changes of one function, oldest first.
 #[derive(Serialize, Deserialize)]
@@ -21,7 +21,7 @@ pub(super) async fn ask(peers: &StatusPeers) -> PeerReplies<Vec<FunctionSteps>> 
 
 impl History {
     /// Returns a page of the replica changes; without `from`, the first.
-    pub(crate) fn steps_page(&self, from: Option<PageStart>) -> Page<Vec<FunctionSteps>> {
+    pub(crate) fn steps_page(&self, from: Option<PageStart>) -> ReplyPage<Vec<FunctionSteps>> {
         let records = self.records.lock();
         let remaining = match from {
             Some(start) => records.functions.range(start.function()..),
@@ -36,7 +36,7 @@ impl History {
             };
             (id, steps)
         });
-        Page::fill(functions)
+        ReplyPage::fill(functions)
     }
 
     pub(super) fn adopt_steps(&self, of_peer: &[FunctionSteps]) {
@@ -68,7 +68,7 @@ mod tests {
         let history = History::new(&Registry::new("shop"), None, usize::MAX);
         history.adopt_steps(&all.collect::<Vec<_>>());
 
-        let received = Page::<Vec<FunctionSteps>>::join(|from| {
+        let received = ReplyPage::<Vec<FunctionSteps>>::join(|from| {
             let reply = serde_json::to_vec(&history.steps_page(from)).unwrap();
             assert!(reply.len() < REPLY_BYTES_MAX, "{} bytes", reply.len());
             std::future::ready(serde_json::from_slice(&reply))

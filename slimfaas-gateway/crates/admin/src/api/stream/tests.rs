@@ -23,7 +23,7 @@ use super::rates::RequestRates;
 use super::reading::{FunctionRow, GatewayRow};
 use super::*;
 use crate::history::{History, ReplicaStep};
-use crate::peers::Page;
+use crate::peers::ReplyPage;
 
 /// 2026-01-01, in milliseconds.
 const NOW: u64 = 1_767_225_600_000;
@@ -102,7 +102,7 @@ async fn the_traffic_of_many_functions_reaches_a_peer_in_replies_of_the_allowed_
     let reply_bytes_max = slimfaas_peer::CallKind::Status.limits().reply;
     assert!(serde_json::to_vec(&traffic.report()).unwrap().len() > reply_bytes_max);
 
-    let received = Page::<TrafficReport>::join(|from| {
+    let received = ReplyPage::<TrafficReport>::join(|from| {
         let reply = serde_json::to_vec(&traffic.page(from)).unwrap();
         assert!(reply.len() <= reply_bytes_max);
         std::future::ready(serde_json::from_slice(&reply))

@@ -20,7 +20,7 @@ use super::rates::{
     CallRates, RateWindow, RecentCalls, RecentRequests, RequestHistogram, RequestRates, rounded,
 };
 use crate::merge::CallFailures;
-use crate::peers::{Page, PageContent, PageStart, PeerReplies, StatusPeers, StatusQuery};
+use crate::peers::{PageStart, PeerReplies, ReplyContent, ReplyPage, StatusPeers, StatusQuery};
 
 /// The source of an edge whose callers are not workloads of the cluster.
 pub(super) const OUTSIDE: &str = "outside";
@@ -126,7 +126,7 @@ impl OwnTraffic {
     }
 
     /// Returns a page of [`Self::report`]. Only the first reads the counters, and has the periods.
-    pub(crate) fn page(&self, from: Option<PageStart>) -> Page<TrafficReport> {
+    pub(crate) fn page(&self, from: Option<PageStart>) -> ReplyPage<TrafficReport> {
         let view = Arc::clone(&self.registry.view());
         let mut functions = view.functions();
         let mut recent = self.recent.lock();
@@ -144,7 +144,7 @@ impl OwnTraffic {
             let traffic = recent.traffic_of(function)?;
             Some((&function.id, (function.id.to_string(), traffic)))
         });
-        let page = Page::fill(used);
+        let page = ReplyPage::fill(used);
         page.map(|items| TrafficReport {
             functions: items.into_iter().collect(),
             periods,
@@ -235,7 +235,7 @@ impl RecentFunction {
     }
 }
 
-impl PageContent for TrafficReport {
+impl ReplyContent for TrafficReport {
     fn add_page(&mut self, next: Self) {
         self.add(next);
     }

@@ -53,10 +53,10 @@ pub struct CallCounters {
     pub accepted: RequestGauge,
     /// Requests in flight that do not count as activity, and so are not in `in_flight`.
     pub passive: RequestGauge,
-    /// Requests that wait on this gateway for an endpoint or a slot.
+    /// Requests that wait on this gateway for an endpoint or a slot, except `waiting_events`.
     pub waiting: RequestGauge,
-    /// The part of `waiting` that is events. Their backlog limits them, so they leave the limit of
-    /// waiting calls to calls.
+    /// Events that wait on this gateway for a start. Their backlog limits them, so they do not
+    /// count against the limit of `waiting`.
     pub waiting_events: RequestGauge,
     /// Load on this gateway, if the function scales by demand.
     pub work: WorkCounter,
@@ -127,7 +127,7 @@ impl CallCounters {
         let peers = *self.peers.lock();
 
         // In the order of a request's life, so that a call that ends meanwhile is not missed.
-        let waiting = self.waiting.get().saturating_add(peers.waiting);
+        let waiting = self.local_waiting().saturating_add(peers.waiting);
         let in_flight = self.in_flight.get().saturating_add(peers.in_flight);
         let last_call = self.last_local_call().max(peers.last_call);
 
@@ -144,7 +144,13 @@ impl CallCounters {
     #[inline]
     pub fn local_requests(&self) -> u32 {
         let open = self.in_flight.get().saturating_sub(self.accepted.get());
-        open + self.waiting.get() + self.passive.get()
+        open + self.local_waiting() + self.passive.get()
+    }
+
+    /// Returns the number of calls and events that wait on this gateway.
+    #[inline]
+    pub fn local_waiting(&self) -> u32 {
+        self.waiting.get() + self.waiting_events.get()
     }
 
     /// Returns the time of the latest call on this gateway.

@@ -136,7 +136,7 @@ fn register_calls(instruments: &Instruments, registry: &Arc<Registry>) {
         .amount(
             "slimfaas_function_requests_waiting",
             "Calls that wait for a replica or for a free slot.",
-            each_used_function(|function| function.live.calls.waiting.get()),
+            each_used_function(|function| function.live.calls.local_waiting()),
         )
         .amount(
             "slimfaas_function_problems",

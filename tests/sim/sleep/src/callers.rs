@@ -285,7 +285,7 @@ fn report_peer(gateway: &GatewayProcess, peer: Option<&GatewayProcess>) {
     if let Some(remote) = peer.and_then(GatewayProcess::web) {
         report.last_call = remote.live.calls.last_local_call();
         report.in_flight = remote.live.calls.in_flight.get();
-        report.waiting = remote.live.calls.waiting.get();
+        report.waiting = remote.live.calls.local_waiting();
     }
     if web.live.calls.report_peers(report) && web.live.calls.scaler.take_call_awaited() {
         gateway.wake.notify(&web);

@@ -132,7 +132,7 @@ fn read(id: &FunctionId, live: &Live, standing: StoreStanding) -> FunctionActivi
         id: id.clone(),
         called: live.calls.last_local_call(),
         in_flight: live.calls.in_flight.get(),
-        waiting: live.calls.waiting.get(),
+        waiting: live.calls.local_waiting(),
         work: live.calls.work.read(),
         example: live.examples.local(),
         browser_waited_at: live.browser_waited_at(),

@@ -34,7 +34,7 @@ use crate::context::trace;
 use crate::context::warnings::SubjectWarnings;
 use crate::forward::dispatch::SERVICE_PAUSE;
 use crate::forward::exchange;
-use crate::forward::wake::{self, WakePolicy};
+use crate::forward::wake::{self, WakePolicy, WakeWaiter};
 use crate::rejection::Rejection;
 use crate::upstream::offer::ForwardFailure;
 use crate::upstream::outbound::{Outbound, OutboundFailure};
@@ -249,16 +249,11 @@ async fn wake_subscriber(
     }
 
     let policy = WakePolicy {
-        // The function's backlog limits the waiting events, and has admitted this one.
-        waiting_max: u32::MAX,
+        waiter: WakeWaiter::Event,
         timeout: wake::wait_limit(function, function.spec.publish_calls.http_timeout),
         // No caller retries an event, so it waits even for a broken function.
         fails_fast: false,
     };
-
-    let waiting_events = &function.live.calls.waiting_events;
-    waiting_events.enter();
-    scopeguard::defer! { waiting_events.leave(); }
 
     let wake_result = wake::wake_and_wait(gateway, function, policy).await;
     let ready = wake_result.map_err(|rejection| match rejection {

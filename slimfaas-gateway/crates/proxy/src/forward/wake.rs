@@ -26,11 +26,19 @@ const DECISION_GRACE: Duration = Duration::from_secs(5);
 /// condition may still be the one from before the sleep.
 const ROLE_GRACE: Duration = Duration::from_secs(15);
 
+/// The kind of request that waits for a function.
+#[derive(Clone, Copy)]
+pub(crate) enum WakeWaiter {
+    /// A call, which is rejected if `waiting_max` others wait for the function.
+    Call { waiting_max: u32 },
+    /// An event, which the function's backlog has already admitted.
+    Event,
+}
+
 /// The limits of a wait for a function.
 #[derive(Clone, Copy)]
 pub(crate) struct WakePolicy {
-    /// Maximum number of requests that wait for the function.
-    pub(crate) waiting_max: u32,
+    pub(crate) waiter: WakeWaiter,
     pub(crate) timeout: Duration,
     /// The wait also ends once the function is known to be broken. The call still counts as demand.
     pub(crate) fails_fast: bool,
@@ -41,7 +49,9 @@ impl WakePolicy {
     pub(crate) fn for_call(limits: &Limits, function: &Function) -> Self {
         let timeout = wait_limit(function, function.spec.sync_calls.http_timeout);
         Self {
-            waiting_max: limits.waiting_per_function,
+            waiter: WakeWaiter::Call {
+                waiting_max: limits.waiting_per_function,
+            },
             timeout: limits.wake_timeout.unwrap_or(timeout),
             fails_fast: true,
         }
@@ -135,7 +145,10 @@ async fn wait(
     } else {
         SlotUse::Synchronous
     };
-    let waiting_guard = WaitingRequest::enter_as(kind, function, policy.waiting_max)?;
+    let waiting_guard = match policy.waiter {
+        WakeWaiter::Call { waiting_max } => WaitingRequest::enter_as(kind, function, waiting_max)?,
+        WakeWaiter::Event => WaitingRequest::enter_event(function),
+    };
     if !is_member {
         gateway.wake.wake(function, Tick::of(wait_started));
     }

@@ -27,17 +27,22 @@ impl<'a> WaitingRequest<'a> {
         limit: u32,
     ) -> Result<Self, Rejection> {
         let calls = &function.live.calls;
-        let (waiting, events) = match kind {
-            SlotUse::Passive => (Self(&calls.passive), 0),
-            SlotUse::Synchronous | SlotUse::Asynchronous => {
-                (Self(&calls.waiting), calls.waiting_events.get())
-            }
+        let waiting = match kind {
+            SlotUse::Passive => Self(&calls.passive),
+            SlotUse::Synchronous | SlotUse::Asynchronous => Self(&calls.waiting),
         };
-        let others = waiting.0.enter().saturating_sub(events);
+        let others = waiting.0.enter();
         if others >= limit {
             return Err(Rejection::TooManyWaiting { limit });
         }
         Ok(waiting)
+    }
+
+    /// Counts an event that waits for a start.
+    pub(crate) fn enter_event(function: &'a Function) -> Self {
+        let events = &function.live.calls.waiting_events;
+        events.enter();
+        Self(events)
     }
 }
 

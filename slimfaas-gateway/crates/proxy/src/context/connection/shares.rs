@@ -69,8 +69,7 @@ impl Connection {
 
         // Calls that wait for a retry must not keep out one that would be sent at once.
         let may_wait = !function.is_serving || function.spec.concurrency.includes_synchronous;
-        let events = function.live.calls.waiting_events.get();
-        let waiting = function.live.calls.waiting.get().saturating_sub(events);
+        let waiting = function.live.calls.waiting.get();
         let limit = self.gateway().limits.waiting_per_function;
         if may_wait && !shares::admits_waiting(others.of_client, waiting, limit) {
             warn_of_client(client, others.of_client);

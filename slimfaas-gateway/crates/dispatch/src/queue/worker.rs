@@ -542,13 +542,17 @@ impl QueueWorker {
             if let Some(function) = function {
                 // The queue of a former function that is still a member delivers nothing, so it
                 // must not keep the workload awake.
-                let routed_queue = queue.as_ref().filter(|_| function.spec.has_routes);
+                let routed_queue = if function.spec.has_routes {
+                    queue.as_ref()
+                } else {
+                    None
+                };
                 if routed_queue.is_some_and(|queue| queue_counts(queue).pending > 0) {
                     self.busy_functions.insert(id.clone());
                 }
 
                 // A partitioned node may still list requests that its peers have delivered.
-                let current_queue = routed_queue.filter(|_| !is_partitioned);
+                let current_queue = if is_partitioned { None } else { routed_queue };
                 self.update_demand(function, current_queue);
             }
 

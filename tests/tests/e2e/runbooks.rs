@@ -26,15 +26,20 @@ fn execute(fixture: &Fixture, heading: &str, dir: &Scratch) -> Result<()> {
             let (title, text) = section.split_once('\n')?;
             (title.trim_start_matches(['#', ' ']) == heading).then_some(text)
         });
-    let block = section.and_then(|text| text.split_once("```sh\n")?.1.split_once("```"));
+    let block = section.and_then(|text| {
+        let (_prose, rest) = text.split_once("```sh\n")?;
+        rest.split_once("```")
+    });
     let (commands, _) =
         block.with_context(|| format!("no commands under the heading {heading:?}"))?;
+
     let commands = commands.replace(
         "kubectl --namespace slimfaas",
         r#""$KUBECTL" --namespace "$NAMESPACE""#,
     );
     let script =
         format!(r#"kubectl() {{ command "$KUBECTL" --namespace "$NAMESPACE" "$@"; }}; {commands}"#);
+
     let mut shell = Command::new("sh");
     shell.args(["-exc", &script]).current_dir(dir.path());
     shell
@@ -54,7 +59,8 @@ fn wait_for_new_record(release: &HelmRelease, former: &str) -> Result<()> {
 #[test]
 fn a_backup_under_load_is_restored_after_the_loss_of_all_volumes() -> Result<()> {
     HelmRelease::test("restore", 3, &[], |release| {
-        let (dir, cluster) = (Scratch::new("runbook")?, release.recorded("cluster-id")?);
+        let dir = Scratch::new("runbook")?;
+        let cluster = release.recorded("cluster-id")?;
         let mut calls = release.enqueue(50)?;
         std::thread::scope(|scope| {
             let backup = scope.spawn(|| execute(&release.fixture, "Take a backup", &dir));
@@ -83,7 +89,8 @@ fn a_backup_under_load_is_restored_after_the_loss_of_all_volumes() -> Result<()>
 #[test]
 fn the_survivor_is_recovered_after_the_loss_of_two_volumes() -> Result<()> {
     HelmRelease::test("recover", 3, &[], |release| {
-        let (dir, cluster) = (Scratch::new("runbook")?, release.recorded("cluster-id")?);
+        let dir = Scratch::new("runbook")?;
+        let cluster = release.recorded("cluster-id")?;
         let mut calls = release.enqueue(50)?;
         execute(&release.fixture, "Status", &dir)?;
         release.destroy(&[1, 2])?;
@@ -132,7 +139,8 @@ fn one_command_starts_all_sleeping_functions() -> Result<()> {
     let Some(fixture) = Fixture::empty("uninstall", ClusterAccess::Shared)? else {
         return Ok(());
     };
-    let (heading, dir) = ("Start all sleeping functions", Scratch::new("runbook")?);
+    let heading = "Start all sleeping functions";
+    let dir = Scratch::new("runbook")?;
     execute(&fixture, heading, &dir).context("without functions")?;
     let cases = [
         ("Deployment", "asleep", Some("true"), 0, 1),

@@ -28,10 +28,8 @@ pub(super) struct CountingNode {
 
 impl CountingNode {
     pub(super) fn new(fixture: &Fixture) -> Result<Self> {
-        let (setup, gateway) = (
-            AgentSetup::new(fixture.cgroup("node")?)?,
-            FakeGateway::start()?,
-        );
+        let setup = AgentSetup::new(fixture.cgroup("node")?)?;
+        let gateway = FakeGateway::start()?;
         setup.add_gateway(gateway.address);
         Ok(Self {
             setup,
@@ -105,7 +103,8 @@ fn pod_uid(namespace: &str, name: &str) -> String {
 fn direct_connections_are_counted_however_they_end() {
     with_fixture("direct_connections_are_counted", |fixture| {
         let node = CountingNode::new(fixture)?;
-        let (mut server, mut web) = (node.start("shop/orders")?, node.start("shop/web")?);
+        let mut server = node.start("shop/orders")?;
+        let mut web = node.start("shop/web")?;
         let mut agent = node.setup.start_agent_with(&[])?;
         for listen in [
             "listen-plainly 127.0.0.2:8080",
@@ -124,7 +123,9 @@ fn direct_connections_are_counted_however_they_end() {
         }
         // Connections that are reset, and others that are never accepted.
         web.send("measure 127.0.0.2:8082 500")?;
-        (0..3).try_for_each(|_| web.send("connect [::1]:8082").map(drop))?;
+        for _ in 0..3 {
+            web.send("connect [::1]:8082")?;
+        }
         node.wait_report("only the open ones count", |report| report.open == 3)?;
         agent.terminate(Duration::from_secs(60))?;
         web.send("connect 127.0.0.2:8082")?;
@@ -281,11 +282,10 @@ fn reached(from: &mut Actor, to: &str) -> Result<String> {
 fn a_confirmed_redirect_is_in_force_and_ends_without_its_agent() {
     with_fixture("a_confirmed_redirect_is_in_force", |fixture| {
         let node = CountingNode::new(fixture)?;
-        let (mut replica, mut gateway) = (node.start("shop/orders")?, node.start("faas/slimfaas")?);
-        let (mut web, mut kubelet) = (
-            node.start("ingress/traefik")?,
-            Actor::start(&node.network.name, &node.setup.node)?,
-        );
+        let mut replica = node.start("shop/orders")?;
+        let mut gateway = node.start("faas/slimfaas")?;
+        let mut web = node.start("ingress/traefik")?;
+        let mut kubelet = Actor::start(&node.network.name, &node.setup.node)?;
         let mut unknown = Actor::start(
             &node.network.name,
             &container(&node.setup.node, &"f".repeat(36))?,
@@ -307,31 +307,27 @@ fn a_confirmed_redirect_is_in_force_and_ends_without_its_agent() {
             })
         };
         close(7)?;
+
         for (caller, to, expected) in [
-            (0, SERVICE, GATEWAY),
-            (0, POD, GATEWAY),
-            (0, "127.0.0.3:81", "refused"),
-        ]
-        .into_iter()
-        .chain([
-            (0, "[::ffff:127.0.0.3]:80", "[::ffff:127.0.0.1]:20017"),
-            (1, POD, POD),
-            (1, SERVICE, GATEWAY),
-        ])
-        .chain([
-            (2, POD, POD),
-            (3, POD, POD),
-            (3, SERVICE, "refused"),
-            (4, POD, POD),
-        ]) {
-            let callers = [
-                &mut web,
-                &mut kubelet,
-                &mut replica,
-                &mut gateway,
-                &mut unknown,
-            ];
-            let found = reached(callers[caller], to)?;
+            ("web", SERVICE, GATEWAY),
+            ("web", POD, GATEWAY),
+            ("web", "127.0.0.3:81", "refused"),
+            ("web", "[::ffff:127.0.0.3]:80", "[::ffff:127.0.0.1]:20017"),
+            ("kubelet", POD, POD),
+            ("kubelet", SERVICE, GATEWAY),
+            ("replica", POD, POD),
+            ("gateway", POD, POD),
+            ("gateway", SERVICE, "refused"),
+            ("unknown", POD, POD),
+        ] {
+            let actor = match caller {
+                "web" => &mut web,
+                "kubelet" => &mut kubelet,
+                "replica" => &mut replica,
+                "gateway" => &mut gateway,
+                _ => &mut unknown,
+            };
+            let found = reached(actor, to)?;
             ensure!(found == expected, "caller {caller} to {to}: {found}");
         }
 

@@ -45,16 +45,17 @@ struct Project {
 impl Project {
     fn new() -> Result<Self> {
         let home = Scratch::new("home")?;
-        let (dir, binary) = (home.path().join("project"), home.path().join("slimfaas"));
+        let dir = home.path().join("project");
+        let binary = home.path().join("slimfaas");
         fs::create_dir(&dir)?;
         // The build directory may be closed to that user.
         let built = tools::gateway_binary()?;
         fs::hard_link(&built, &binary)
             .or_else(|_other_volume| fs::copy(&built, &binary).map(drop))?;
         if is_root() {
-            [home.path(), &dir]
-                .iter()
-                .try_for_each(|path| std::os::unix::fs::chown(path, Some(NOBODY), None))?;
+            for path in [home.path(), dir.as_path()] {
+                std::os::unix::fs::chown(path, Some(NOBODY), None)?;
+            }
         }
         Ok(Self { home, dir })
     }
@@ -222,7 +223,8 @@ fn logs_show_what_python_prints_across_restarts() -> Result<()> {
 
 #[test]
 fn run_needs_only_its_own_port_and_names_the_option_for_another() -> Result<()> {
-    let (project, port) = (Project::new()?, reserve_ports(2)?);
+    let project = Project::new()?;
+    let port = reserve_ports(2)?;
     let _other = std::net::TcpListener::bind(loopback(port))?;
     let script =
         |port| format!("exec slimfaas local run --port {port} -- slimfaas example-function");
@@ -332,8 +334,10 @@ fn up(project: &Project, state: &str, annotations: &str) -> Result<(Server, Sock
     let mut command = project.shell("exec slimfaas local up -f other.yaml");
     let gateway = Server::start("gateway", &mut command, address, project.home.path())?;
     eventually("it is ready and found", LIMIT, || {
-        let is_ready = call(address, "/ready")?.status == 200;
-        Ok(project.run("slimfaas status").ok().filter(|_| is_ready))
+        if call(address, "/ready")?.status != 200 {
+            return Ok(None);
+        }
+        Ok(project.run("slimfaas status").ok())
     })
     .with_context(|| gateway.output())?;
     Ok((gateway, address))
@@ -458,7 +462,7 @@ fn no_process_outlives_the_gateway() -> Result<()> {
         eventually("the daemon runs", LIMIT, || {
             Ok(processes_in(&project.dir)
                 .iter()
-                .any(|it| it.starts_with("sleep"))
+                .any(|process| process.starts_with("sleep"))
                 .then_some(()))
         })?;
         gateway.signal(signal)?;
@@ -579,18 +583,15 @@ fn changes_of_the_manifest_apply_and_an_invalid_one_does_not() -> Result<()> {
         )
     };
     let greets = |name: &str, expected: &str| {
-        let greets = || {
-            Ok(gateway
-                .get(format!("/function/{name}/hello/x"))?
-                .text()
-                .contains(expected)
-                .then_some(()))
-        };
-        eventually(expected, LIMIT, greets).with_context(|| gateway.log())
+        eventually(expected, LIMIT, || {
+            let greeting = gateway.get(format!("/function/{name}/hello/x"))?.text();
+            Ok(greeting.contains(expected).then_some(()))
+        })
+        .with_context(|| gateway.log())
     };
-    [("kept", "kept-0"), ("changed", "first"), ("gone", "gone")]
-        .iter()
-        .try_for_each(|(name, shown)| greets(name, shown))?;
+    greets("kept", "kept-0")?;
+    greets("changed", "first")?;
+    greets("gone", "gone")?;
 
     let others = "processes:\n  db: {command: ['${SLIMFAAS_EXE}', example-function], port: auto}\n\
                   jobs:\n  report: {command: ['${SLIMFAAS_EXE}', example-job], annotations: {SlimFaas/Job: 'true'}}\n";
@@ -650,7 +651,10 @@ fn the_local_guide_works_as_written() -> Result<()> {
         .split_once("## Serve your own")
         .and_then(|(_, rest)| rest.split("## Add functions").next())
         .context("sections")?;
-    let (project, mut gateway, mut shown) = (Project::new()?, None::<Server>, String::new());
+
+    let project = Project::new()?;
+    let mut gateway: Option<Server> = None;
+    let mut shown = String::new();
     for block in local
         .split("```sh\n")
         .skip(1)
@@ -660,10 +664,9 @@ fn the_local_guide_works_as_written() -> Result<()> {
             .find("slimfaas local run")
             .or_else(|| block.find("slimfaas local up"))
         {
-            gateway
-                .take()
-                .map(|mut former| former.terminate(LIMIT))
-                .transpose()?;
+            if let Some(mut former) = gateway.take() {
+                former.terminate(LIMIT)?;
+            }
             let script = format!("{}exec {}", &block[..at], &block[at..]);
             let started = gateway.insert(Server::start(
                 "gateway",

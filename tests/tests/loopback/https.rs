@@ -51,7 +51,8 @@ impl TlsServers {
 
     /// Terminates TLS for `backend` until the process ends, and returns the URL.
     fn url_of(&self, backend: SocketAddr) -> Result<String> {
-        let (listener, acceptor) = (TcpListener::bind("127.0.0.1:0")?, self.acceptor.clone());
+        let listener = TcpListener::bind("127.0.0.1:0")?;
+        let acceptor = self.acceptor.clone();
         let url = format!("https://localhost:{}", listener.local_addr()?.port());
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
@@ -96,7 +97,8 @@ fn relay(
 fn streams_bodies_and_fetches_api_documents_over_both_http_versions() -> Result<()> {
     // More than the buffers of the sockets hold.
     const BYTES: usize = 8 << 20;
-    let (tls, (example, _scratch)) = (TlsServers::new()?, start_example("secure")?);
+    let tls = TlsServers::new()?;
+    let (example, _scratch) = start_example("secure")?;
     let url = tls.url_of(example.address)?;
     let http2 = json!({"SlimFaas/AppProtocol": "h2c"});
     let gateway = tls
@@ -161,11 +163,9 @@ fn relays_upgraded_connections() -> Result<()> {
 
 #[test]
 fn rejects_unverified_certificates_unless_they_are_allowed() -> Result<()> {
-    let (tls, untrusted, backend) = (
-        TlsServers::new()?,
-        TlsServers::new()?,
-        Backend::start(|_| ok("x"))?,
-    );
+    let tls = TlsServers::new()?;
+    let untrusted = TlsServers::new()?;
+    let backend = Backend::start(|_| ok("x"))?;
     let misnamed = tls
         .url_of(backend.address)?
         .replace("localhost", "127.0.0.1");
@@ -234,7 +234,8 @@ fn a_trusted_ca_certificate_may_be_that_of_the_server() -> Result<()> {
 #[test]
 fn the_compose_demo_serves_calls_queued_requests_and_events() -> Result<()> {
     const FUNCTIONS: &str = r#"{"Functions":[{"Name":"fibonacci","NumberParallelRequest":1}],"Slimfaas":[{"Name":"slimfaas-1"}]}"#;
-    let (tls, function) = (TlsServers::new()?, Backend::start(|_| ok("x"))?);
+    let tls = TlsServers::new()?;
+    let function = Backend::start(|_| ok("x"))?;
     let subscriber = Backend::start(|request| match (request.target(), request.header("host")) {
         ("/old", Some(host)) => keep(&format!(
             "HTTP/1.1 307 Moved\r\nLocation: https://{host}/new\r\nContent-Length: 0\r\n\r\n"

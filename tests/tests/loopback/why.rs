@@ -26,9 +26,10 @@ const FUNCTIONS: &str = r#"  fun:
 
 /// A gateway that keeps its files in `dir`.
 pub(super) fn gateway(dir: &Scratch, functions: &str) -> Result<Gateway> {
-    let (store, token) = (dir.path().join("store"), dir.path().join("token"));
+    let store = dir.path().join("store").display().to_string();
+    let token = dir.path().join("token").display().to_string();
     std::fs::write(&token, TOKEN)?;
-    let (store, token) = (store.display().to_string(), token.display().to_string());
+
     Gateway::local_with(
         functions,
         &[

@@ -243,13 +243,26 @@ impl Application<'_> {
             ("Events", self.fixture, &events),
             ("logs", self.fixture, LOGS),
             ("callers", outside, PODS),
-            ("logs of Traefik", outside, LOGS),
             ("gateways", gateway, PODS),
         ] {
             text += &section(title, fixture.kubectl(arguments));
         }
+        text += &section("errors of Traefik", traefik_errors(outside));
         text + "--- logs of gateways and agents\n" + &gateway.logs()
     }
+}
+
+/// Returns Traefik's warnings and errors, and two lines for each 502. The access log names the
+/// endpoint, and the debug line says whether that refused, reset or closed the connection.
+fn traefik_errors(outside: &Fixture) -> Result<String> {
+    const MARKERS: [&str; 4] = ["WRN", "ERR", "502 Bad Gateway", "HTTP/1.1\" 5"];
+
+    let log = outside.kubectl(&["logs", "deployment/traefik", "--timestamps"])?;
+    let errors: Vec<_> = log
+        .lines()
+        .filter(|line| MARKERS.iter().any(|marker| line.contains(*marker)))
+        .collect();
+    Ok(errors.join("\n"))
 }
 
 /// Formats the last lines of a command's output, or its error.

@@ -26,6 +26,8 @@ spec:
           command:
             - traefik
             - --global.checknewversion=false
+            # Only this level has the cause of a 502.
+            - --log.level=DEBUG
             - --accesslog.filters.statuscodes=500-599
             - --entrypoints.web.address=:80
             - --serverstransport.forwardingtimeouts.idleconntimeout=${IDLE_SECONDS}s

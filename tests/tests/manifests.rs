@@ -46,7 +46,7 @@ const EVERYTHING: &[&str] = &[
     "replicas=3",
     "service.type=NodePort,service.nodePort=30021,service.annotations.a=b",
     "ingress.enabled=true,ingress.controllerNamespace=edge,ingress.className=nginx,ingress.tlsSecret=certificate,ingress.annotations.a=b",
-    "persistence.storageClass=fast,persistence.size=5Gi,persistence.whenDeleted=Delete",
+    "persistence.storageClass=fast,persistence.size=5Gi",
     "peerKey.existingSecret=mine,adminToken.existingSecret=tokens",
     "podSecurityContext.runAsUser=1000810000,podSecurityContext.runAsGroup=0,podSecurityContext.fsGroup=null",
     "ignoreAgent=true,services.enabled=true,services.ports=10000-10099,releaseRequests.enabled=true",

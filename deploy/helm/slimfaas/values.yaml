@@ -115,8 +115,6 @@ persistence:
   size: 2Gi
   # Empty: the cluster's default class.
   storageClass: ""
-  # PVC retention policy on uninstall: Retain or Delete.
-  whenDeleted: Retain
 
 peerKey:
   # A Secret with an entry `key` of at least 32 characters. Empty: the gateways create `slimfaas-peer`.

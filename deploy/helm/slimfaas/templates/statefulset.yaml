@@ -195,7 +195,7 @@ spec:
   {{- with .Values.persistence }}
   {{- if eq $storage "claim" }}
   # With `whenScaled: Delete`, scaling to zero would delete every copy of the queues.
-  persistentVolumeClaimRetentionPolicy: {whenDeleted: {{ .whenDeleted }}, whenScaled: Retain}
+  persistentVolumeClaimRetentionPolicy: {whenDeleted: Retain, whenScaled: Retain}
   volumeClaimTemplates:
     - metadata: {name: data}
       spec:

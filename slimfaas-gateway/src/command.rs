@@ -77,7 +77,7 @@ pub(super) fn run() -> Result<(), CliFailure> {
     match command {
         GatewayCommand::Gateway => gateway::run(control_runtime()?),
         GatewayCommand::Local(command) => local::run(command),
-        GatewayCommand::Client(command) => command.run(GatewayCli::command, project::find_gateway),
+        GatewayCommand::Client(command) => command.run(project::find_gateway),
         GatewayCommand::Store(command) => store::run(&control_runtime()?, command),
         GatewayCommand::ExampleFunction(arguments) => block_on(example::run_function(&arguments)),
         GatewayCommand::ExampleJob(arguments) => block_on(example::run_job(arguments)),

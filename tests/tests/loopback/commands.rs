@@ -81,7 +81,6 @@ fn commands_show_and_wake_functions() -> Result<()> {
     run(&gateway, "wake slow")?;
     wait_for(&gateway, "logs slow", "starting")?;
     wait_for(&gateway, "dashboard", "#token=")?;
-    wait_for(&gateway, "completion zsh", "dead-letters")?;
     ensure!(
         run(&gateway, "why shpo")
             .is_err_and(|error| error.to_string().contains("\"shpo\" does not exist"))

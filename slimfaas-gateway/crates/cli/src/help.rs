@@ -3,7 +3,7 @@
 use clap::Command;
 
 /// The heading of each task, with its commands. A binary may lack some of them.
-const TASKS: [(&str, &[&str]); 6] = [
+const TASKS: [(&str, &[&str]); 5] = [
     (
         "See what sleeps, and why",
         &["status", "why", "report", "dashboard"],
@@ -18,7 +18,6 @@ const TASKS: [(&str, &[&str]); 6] = [
         "Run a gateway, or an example",
         &["local", "gateway", "example-function", "example-job"],
     ),
-    ("Learn the commands", &["completion"]),
 ];
 
 /// Replaces the list of commands in the help of a binary.

@@ -32,7 +32,7 @@ mod wait_ready;
 mod why;
 
 use anyhow::{Context, Result};
-use clap::{Command, Subcommand};
+use clap::Subcommand;
 use tokio::runtime::{self, Runtime};
 
 use crate::connection::LocalGateway;
@@ -81,8 +81,6 @@ pub enum ClientCommand {
     /// The gateways put nothing to sleep afterwards. Helm runs this before an uninstall.
     #[cfg(feature = "kubernetes")]
     RestoreWorkloads(restore::RestoreArguments),
-    /// Print the completions for a shell, as in `source <(slimfaas completion bash)`.
-    Completion { shell: clap_complete::Shell },
     /// Run the program of a pod; used internally by `test`.
     #[command(subcommand, hide = true)]
     #[cfg(feature = "kubernetes")]
@@ -94,16 +92,11 @@ pub enum ClientCommand {
 }
 
 impl ClientCommand {
-    /// Runs the command. `syntax` describes the binary's whole command line, and `find_local` looks
-    /// for the gateway of the working directory.
+    /// Runs the command. `find_local` looks for the gateway of the working directory.
     ///
     /// # Errors
     /// Returns the command's error and exit code.
-    pub fn run(
-        self,
-        syntax: fn() -> Command,
-        find_local: fn() -> LocalGateway,
-    ) -> Result<(), CliFailure> {
+    pub fn run(self, find_local: fn() -> LocalGateway) -> Result<(), CliFailure> {
         match self {
             Self::Remote(mut command) => {
                 command.gateway_mut().local = find_local();
@@ -125,7 +118,6 @@ impl ClientCommand {
             Self::WaitReady(arguments) => block_on(wait_ready::run(arguments)),
             #[cfg(not(feature = "kubernetes"))]
             Self::NeedsKubernetes { .. } => Err(anyhow::anyhow!(NO_KUBERNETES).into()),
-            Self::Completion { shell } => print_completion(shell, syntax()),
         }
     }
 }
@@ -149,10 +141,4 @@ pub fn block_on<E: Into<CliFailure>>(
     command: impl Future<Output = Result<(), E>>,
 ) -> Result<(), CliFailure> {
     control_runtime()?.block_on(command).map_err(Into::into)
-}
-
-fn print_completion(shell: clap_complete::Shell, mut syntax: Command) -> Result<(), CliFailure> {
-    let mut script = Vec::new();
-    clap_complete::generate(shell, &mut syntax, "slimfaas", &mut script);
-    Ok(output::print(&script)?)
 }

@@ -16,5 +16,5 @@ fn main() -> std::process::ExitCode {
     let matches = help::group_by_task(ClientCli::command()).get_matches();
     let ClientCli { command } =
         ClientCli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
-    exit::report(command.run(ClientCli::command, || LocalGateway::Absent))
+    exit::report(command.run(|| LocalGateway::Absent))
 }

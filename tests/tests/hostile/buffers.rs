@@ -294,7 +294,6 @@ fn large_events_leave_room_for_those_of_others() -> Result<()> {
     for (trusted, status) in [("127.0.0.0/8", 204), ("10.0.0.1", 429)] {
         let (backend, dir) = (Backend::start(|_| ok("done"))?, Scratch::new("store")?);
         let limited = gateway(&backend, &dir)
-            .set("SlimFaas__Events__MemoryBytes", 1000)
             .set("SlimFaas__Events__FileBytes", 1_000_000)
             .set("SlimFaas__TrustedProxies", trusted);
         let gateway = start(limited)?;

@@ -326,8 +326,6 @@ pub struct EventLimits {
     pub deliveries: usize,
     /// Maximum size of an event body, in bytes.
     pub body_bytes: u64,
-    /// Bodies up to this size are kept in memory, larger ones in files.
-    pub memory_bytes: usize,
     /// Disk budget for event bodies, in bytes; `None` derives it from the disk size.
     pub file_bytes: Option<u64>,
     /// Maximum size of a structured CloudEvent or of a batch, in bytes.

@@ -101,15 +101,14 @@ fn limits_bytes_in_body_files() -> Result<()> {
     let ((backend, latch), dir) = (Backend::blocked()?, Scratch::new("store")?);
     let gateway = gateway(backend.address, &subscriber())
         .set("SlimFaas__Store__Directory", dir.path().display())
-        .set("SlimFaas__Events__MemoryBytes", 1000)
         // One client may use half of this budget.
-        .set("SlimFaas__Events__FileBytes", 10_000)
+        .set("SlimFaas__Events__FileBytes", 400_000)
         .start()?;
-    assert_eq!(publish_async(&gateway, &[b'x'; 2500])?, 202);
-    assert_eq!(publish_async(&gateway, &[b'x'; 2500])?, 202);
-    gateway.wait_for_metric("slimfaas_event_body_file_bytes", &[], 5000)?;
+    assert_eq!(publish_async(&gateway, &vec![b'x'; 100_000])?, 202);
+    assert_eq!(publish_async(&gateway, &vec![b'x'; 100_000])?, 202);
+    gateway.wait_for_metric("slimfaas_event_body_file_bytes", &[], 200_000)?;
     assert_eq!(std::fs::read_dir(dir.path().join("events"))?.count(), 2);
-    let refused = publish(&gateway, "/publish-event/reload", "", &[b'x'; 1001])?;
+    let refused = publish(&gateway, "/publish-event/reload", "", &vec![b'x'; 65_537])?;
     assert_eq!(refused.status, 429);
     assert!(
         refused.text().contains("bytes of bodies in files"),
@@ -117,7 +116,7 @@ fn limits_bytes_in_body_files() -> Result<()> {
         refused.text()
     );
     // A small one needs no file.
-    assert_eq!(publish_async(&gateway, &[b'x'; 1000])?, 202);
+    assert_eq!(publish_async(&gateway, &vec![b'x'; 65_536])?, 202);
     latch.open();
     gateway.wait_for_metric("slimfaas_event_body_file_bytes", &[], 0)?;
     eventually("the files are removed", LIMIT, || {

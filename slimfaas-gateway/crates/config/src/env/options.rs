@@ -938,26 +938,16 @@ pub(super) const ADVANCED_OPTIONS: &[EnvOption] = &[
         names: &["SlimFaas__Events__AtOnce"],
         default: "1024",
         doc: "Maximum number of events in delivery; beyond it publishers get 429. Each may need \
-              `SlimFaas__Events__MemoryBytes`: 64 MiB in all. A stuck subscriber holds at most \
-              272 events.",
+              64 KiB for its body: 64 MiB in all. A stuck subscriber holds at most 272 events.",
         value: Integer(1..=100_000, |draft, n| {
             draft.config.events.at_once = narrow(n)
         }),
     },
     EnvOption {
-        names: &["SlimFaas__Events__MemoryBytes"],
-        default: "64KiB",
-        doc: "Maximum size of an event body that is kept in memory. Larger bodies are kept in \
-              files: in the store's directory, or without a store in the system's temporary \
-              directory.",
-        value: Bytes(0..=GIB, |draft, n| {
-            draft.config.events.memory_bytes = narrow(n)
-        }),
-    },
-    EnvOption {
         names: &["SlimFaas__Events__FileBytes"],
         default: "",
-        doc: "Disk budget for event bodies; beyond it publishers get 429. A client may not use \
+        doc: "Disk budget for event bodies over 64 KiB, which are kept in the store's directory, \
+              or else in the temporary one; beyond it publishers get 429. A client may not use \
               more than it leaves free for others. When not set: 1/32 of the store's volume, or \
               without a store half of the disk, and at most 2 GiB. \
               `SlimFaas__Queue__DiskReserveBytes` applies too: below it publishers get 507.",

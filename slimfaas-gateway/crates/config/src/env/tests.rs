@@ -119,7 +119,6 @@ fn default_events() -> EventLimits {
         at_once: 1024,
         deliveries: 1024,
         body_bytes: 500 << 20,
-        memory_bytes: 65_536,
         file_bytes: None,
         structured_bytes: 16 << 20,
     }
@@ -308,7 +307,6 @@ fn every_field_has_an_option() {
             at_once: 1,
             deliveries: 1,
             body_bytes: 1,
-            memory_bytes: 1,
             // Nothing by default.
             file_bytes: None,
             structured_bytes: 1,

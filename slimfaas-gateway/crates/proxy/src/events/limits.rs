@@ -36,6 +36,9 @@ const DISK_FAULTS: [io::ErrorKind; 3] = [
     io::ErrorKind::TimedOut,
 ];
 
+/// Bodies up to this size are kept in memory, larger ones in files.
+pub(super) const MEMORY_BODY_BYTES_MAX: usize = 64 << 10;
+
 /// Structured bodies in files that are parsed at once: each takes memory for its attributes.
 const CONCURRENT_PARSES_MAX: usize = 4;
 
@@ -249,7 +252,7 @@ fn effective_limits(config: &Config, budget: &ProcessBudget) -> EventLimits {
         limits.file_bytes = Some(budget.event_files);
         // A client may use half of the files' budget, so no retry of a larger body could
         // succeed.
-        let largest = (budget.event_files / 2).max(limits.memory_bytes as u64);
+        let largest = (budget.event_files / 2).max(MEMORY_BODY_BYTES_MAX as u64);
         limits.body_bytes = limits.body_bytes.min(largest);
     }
     limits

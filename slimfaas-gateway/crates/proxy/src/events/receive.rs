@@ -7,7 +7,7 @@ use std::sync::Arc;
 use http::{HeaderMap, header};
 
 use super::cloud_event::{self, EventTypes, Mode};
-use super::limits::Events;
+use super::limits::{Events, MEMORY_BODY_BYTES_MAX};
 use super::name::{self, NameError};
 use super::spool::{Payload, SpoolError};
 use crate::budget::body::{Buffer, Purpose};
@@ -99,8 +99,10 @@ async fn buffer_body(
     body: RequestBody,
     mut buffer: Buffer,
 ) -> Result<Payload, ForwardFailure> {
-    let limit = events.limits.memory_bytes;
-    let mut body = match body.buffer_up_to(limit, &mut buffer).await? {
+    let mut body = match body
+        .buffer_up_to(MEMORY_BODY_BYTES_MAX, &mut buffer)
+        .await?
+    {
         Buffered::Whole(bytes) => return Ok(Payload::Memory(bytes)),
         Buffered::Larger(body) => body,
     };

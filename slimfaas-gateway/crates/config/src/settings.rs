@@ -328,8 +328,6 @@ pub struct EventLimits {
     pub body_bytes: u64,
     /// Disk budget for event bodies, in bytes; `None` derives it from the disk size.
     pub file_bytes: Option<u64>,
-    /// Maximum size of a structured CloudEvent or of a batch, in bytes.
-    pub structured_bytes: u64,
 }
 
 /// Limits of jobs.

@@ -30,7 +30,6 @@ fn limits_body_size() -> Result<()> {
     let backend = Backend::start(|_| ok("done"))?;
     let gateway = gateway(backend.address, &subscriber())
         .set("SlimFaas__Events__BodyBytes", 100_000)
-        .set("SlimFaas__Events__StructuredBytes", 2000)
         .start()?;
     for (length, status) in [(100_000, 204), (100_001, 413)] {
         let answer = publish(&gateway, "/publish-event/reload", "", &vec![b'x'; length])?;
@@ -44,23 +43,31 @@ fn limits_body_size() -> Result<()> {
         let _sent = connection.send(format!("{length:x}\r\n{chunk}\r\n0\r\n\r\n"));
         assert_eq!(connection.answer()?.status, status, "{length} in chunks");
     }
-    let structured = "Content-Type: application/cloudevents+json\r\n";
-    let event = |length: usize| {
-        let head = r#"{"specversion":"1.0","id":"1","source":"/","type":"reload","data":""#;
-        format!("{head}{}\"}}", "x".repeat(length - head.len() - 2))
-    };
-    for (length, status) in [(2000, 204), (2001, 413)] {
-        assert_eq!(
-            publish(&gateway, "/events", structured, event(length).as_bytes())?.status,
-            status,
-            "{length}"
-        );
-    }
     gateway.wait_for_metric(
         "slimfaas_rejections_total",
         &[r#"reason="body-too-large""#],
-        3,
+        2,
     )?;
+    Ok(())
+}
+
+#[test]
+fn limits_size_of_structured_events() -> Result<()> {
+    let backend = Backend::start(|_| ok("done"))?;
+    let gateway = gateway(backend.address, &subscriber()).start()?;
+    let structured = "Content-Type: application/cloudevents+json\r\n";
+    let length: usize = 16 << 20;
+    let head = r#"{"specversion":"1.0","id":"1","source":"/","type":"reload","data":""#;
+    let event = format!("{head}{}\"}}", "x".repeat(length - head.len() - 2));
+    let largest = publish(&gateway, "/events", structured, event.as_bytes())?;
+    assert_eq!(largest.status, 204);
+
+    let mut connection = Connection::open(gateway.address)?;
+    connection.send(format!(
+        "POST /events HTTP/1.1\r\nHost: h\r\n{structured}Content-Length: {}\r\n\r\n",
+        length + 1
+    ))?;
+    assert_eq!(connection.answer()?.status, 413);
     Ok(())
 }
 

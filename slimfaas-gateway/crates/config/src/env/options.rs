@@ -680,15 +680,6 @@ const OPTIONS: &[EnvOption] = &[
         value: Bytes(0..=TIB, |draft, n| draft.config.events.body_bytes = n),
     },
     EnvOption {
-        names: &["SlimFaas__Events__StructuredBytes"],
-        default: "16MiB",
-        doc: "Maximum size of a structured CloudEvent, or of a batch, which has to be parsed; \
-              beyond it publishers get 413.",
-        value: Bytes(KIB..=GIB, |draft, n| {
-            draft.config.events.structured_bytes = n
-        }),
-    },
-    EnvOption {
         names: &["SlimFaas__JobsConfiguration", jobs::KEY],
         default: "",
         doc: "Jobs and their schedules ([jobs.md](../guides/jobs.md)): \

@@ -120,7 +120,6 @@ fn default_events() -> EventLimits {
         deliveries: 1024,
         body_bytes: 500 << 20,
         file_bytes: None,
-        structured_bytes: 16 << 20,
     }
 }
 
@@ -309,7 +308,6 @@ fn every_field_has_an_option() {
             body_bytes: 1,
             // Nothing by default.
             file_bytes: None,
-            structured_bytes: 1,
         },
         event_targets: vec![],
         jobs: JobLimits {

@@ -16,6 +16,9 @@ use crate::context::gateway::Gateway;
 use crate::rejection::Rejection;
 use crate::upstream::offer::ForwardFailure;
 
+/// Maximum size of a structured CloudEvent or of a batch, which has to be parsed.
+const STRUCTURED_BYTES_MAX: u64 = 16 << 20;
+
 /// Returns the event's name from the path `segment`, or else from the type of a binary CloudEvent,
 /// whose headers are validated in either case. Returns `None` if the name is in a structured body.
 pub(super) fn name_in_head(
@@ -79,7 +82,7 @@ pub(super) async fn read_body(
 ) -> Result<Payload, ForwardFailure> {
     let mut limit = events.limits.body_bytes;
     if mode.is_structured() {
-        limit = limit.min(events.limits.structured_bytes);
+        limit = limit.min(STRUCTURED_BYTES_MAX);
     }
     body.check_size(limit)?;
     let body = RequestBody::new(body, BodyLimits::of(&gateway.limits).with_size(limit));

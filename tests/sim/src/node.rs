@@ -53,7 +53,6 @@ const LOG_BYTES: u64 = 32 << 10;
 const ENTRY_BYTES: usize = 8 << 10;
 
 const JOB_LIMITS: JobLimits = JobLimits {
-    request_bytes: 1000,
     waiting_per_job: 20,
     waiting: 20,
     schedules_per_job: 5,

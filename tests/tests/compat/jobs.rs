@@ -47,7 +47,6 @@ impl Fixture {
         std::fs::write(&file, TOKEN)?;
         let environment = [
             ("SlimFaas__AdminTokenFile", file.to_str().context("a path")?),
-            ("SlimFaas__Jobs__RequestBytes", "1KiB"),
             ("SlimFaas__Jobs__WaitingPerJob", "2"),
             ("SlimFaas__Jobs__SchedulesPerJob", "1"),
         ];
@@ -454,16 +453,16 @@ fn invalid_requests_get_the_reason() -> Result<()> {
     // Exactly as large as may be, and a byte more.
     let padded = |bytes: usize| format!("{{{}}}", " ".repeat(bytes - 2));
     assert_eq!(
-        fixture.send("POST", "/job/open", &padded(1024))?.status,
+        fixture.send("POST", "/job/open", &padded(65_536))?.status,
         202
     );
     let large = problem(
         "413 Payload Too Large",
         "body-too-large",
         "connection: close\r\n",
-        "the request's body is larger than 1024 bytes",
+        "the request's body is larger than 65536 bytes",
     );
-    assert_eq!(fixture.exact("POST", "/job/open", &padded(1025))?, large);
+    assert_eq!(fixture.exact("POST", "/job/open", &padded(65_537))?, large);
     let unknown = fixture.send(
         "POST",
         "/job/open",

@@ -333,8 +333,6 @@ pub struct EventLimits {
 /// Limits of jobs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct JobLimits {
-    /// Maximum body size of `POST /job/…` and `/job-schedules/…`, in bytes.
-    pub request_bytes: u64,
     /// Runs of one job that wait for a slot.
     pub waiting_per_job: u32,
     /// Waiting runs of all jobs.

@@ -11,7 +11,7 @@ use slimfaas_api::jobs::{CreatedId, JobStatus};
 use slimfaas_api::queue::ChangedCount;
 use slimfaas_config::jobs::is_name;
 use slimfaas_dispatch::jobs::definitions::Definitions;
-use slimfaas_dispatch::jobs::handle::{Jobs, JobsError, Stored, Submitter};
+use slimfaas_dispatch::jobs::handle::{Jobs, JobsError, REQUEST_BYTES_MAX, Stored, Submitter};
 use slimfaas_dispatch::jobs::resolve::{Requester, resolve};
 use slimfaas_dispatch::queue::{idempotency_key, store_rejection};
 use slimfaas_model::access::caller::Caller;
@@ -389,8 +389,9 @@ impl<'a> JobHandler<'a> {
         };
         let scoped_key = options.key.map(|key| ScopedKey::new(key, &scope));
 
-        let bytes_max = self.jobs.limits.request_bytes;
-        let body = request.read_body(self.job.clone(), bytes_max).await?;
+        let body = request
+            .read_body(self.job.clone(), REQUEST_BYTES_MAX)
+            .await?;
         let key = scoped_key.map(|key| idempotency_key(&key, &QueuedBody::Inline(body.clone())));
         Ok(JobSubmission {
             body,

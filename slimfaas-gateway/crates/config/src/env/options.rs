@@ -693,16 +693,6 @@ const OPTIONS: &[EnvOption] = &[
         }),
     },
     EnvOption {
-        names: &["SlimFaas__Jobs__RequestBytes"],
-        default: "64KiB",
-        doc: "Maximum body size of a request for a run or a schedule; beyond it callers get 413. \
-              It is stored in the log of every gateway, so large input belongs where the run can \
-              download it.",
-        value: Bytes(KIB..=128 * KIB, |draft, n| {
-            draft.config.jobs.request_bytes = n
-        }),
-    },
-    EnvOption {
         names: &["SlimFaas__Jobs__WaitingPerJob"],
         default: "1000",
         doc: "Runs of one job that wait for a slot; beyond it callers get 429.",

@@ -167,7 +167,6 @@ fn the_defaults() {
         events: default_events(),
         event_targets: vec![],
         jobs: JobLimits {
-            request_bytes: 64 << 10,
             waiting_per_job: 1000,
             waiting: 10_000,
             schedules_per_job: 100,
@@ -311,7 +310,6 @@ fn every_field_has_an_option() {
         },
         event_targets: vec![],
         jobs: JobLimits {
-            request_bytes: 1,
             waiting_per_job: 1,
             waiting: 1,
             schedules_per_job: 1,

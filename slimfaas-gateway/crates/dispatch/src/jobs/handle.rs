@@ -29,6 +29,9 @@ use super::trace;
 use crate::callback::callback_target;
 use crate::random::random;
 
+/// Maximum body size of a request for a run or a schedule, which every gateway stores in its log.
+pub const REQUEST_BYTES_MAX: u64 = 64 << 10;
+
 /// Maximum wait for a majority to store a command.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -175,7 +178,7 @@ impl Jobs {
         key: Option<IdempotencyKey>,
     ) -> Result<Stored<ScheduleId>, JobsError> {
         let id = ScheduleId::new(clock::unix_millis(), random());
-        let spec = self.encoded(&WithOrigin {
+        let spec = Self::encoded(&WithOrigin {
             spec: request,
             origin: RunOrigin::of_schedule(submitter.requester),
         })?;
@@ -221,7 +224,7 @@ impl Jobs {
             trace::store(&mut spec, &sender);
         }
 
-        let encoded = self.encoded(&WithOrigin {
+        let encoded = Self::encoded(&WithOrigin {
             spec: &spec,
             origin,
         })?;
@@ -237,11 +240,11 @@ impl Jobs {
         })
     }
 
-    fn encoded(&self, value: &impl serde::Serialize) -> Result<Bytes, JobsError> {
+    fn encoded(value: &impl serde::Serialize) -> Result<Bytes, JobsError> {
         let text =
             serde_json::to_vec(value).expect("our own types have string keys and finite numbers");
         // The definition adds to the request.
-        let limit = self.limits.request_bytes.saturating_mul(2);
+        let limit = 2 * REQUEST_BYTES_MAX;
         if text.len() as u64 > limit {
             Err(JobsError::TooLarge(limit))
         } else {

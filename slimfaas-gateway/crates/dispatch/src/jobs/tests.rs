@@ -94,7 +94,6 @@ impl Fixture {
 
     fn jobs(&self, node: &str) -> Jobs {
         let limits = JobLimits {
-            request_bytes: 1000,
             waiting_per_job: 10,
             waiting: 20,
             schedules_per_job: 5,

@@ -58,6 +58,11 @@ pub enum RunRefusal {
          code: callers from outside cannot set any"
     )]
     ValueOfOption(String),
+    #[error(
+        "Args, Environments: callers from outside cannot use \"$(\", because Kubernetes replaces \
+         $(NAME) with a variable of the job, which may be a secret"
+    )]
+    Expansion,
     #[error("more than {ENTRIES_MAX} entries of Args, Environments or DependsOn")]
     TooMany,
     #[error("the job is private now, and the caller was not inside the cluster")]
@@ -104,7 +109,10 @@ pub fn resolve(
     match requester {
         Requester::Inside => Ok(run),
         // External callers may set arguments and variables, but must not choose what runs.
-        Requester::Outside => check_unchanged(job, run),
+        Requester::Outside => {
+            check_no_expansion(request)?;
+            check_unchanged(job, run)
+        }
     }
 }
 
@@ -127,6 +135,19 @@ pub(super) fn check_image(job: &JobSpec, image: &str) -> Result<(), RunRefusal> 
 
 fn truncated(text: &str, chars_max: usize) -> String {
     text.chars().take(chars_max).collect()
+}
+
+/// The kubelet expands `$(NAME)` in a container's arguments and variables, so a job that logs an
+/// argument would show its secrets to the caller.
+fn check_no_expansion(request: &RunRequest) -> Result<(), RunRefusal> {
+    let arguments = request.args.iter().flatten();
+    let variables = request.environments.iter().flatten();
+    let values = variables.filter_map(|variable| variable.value.as_ref());
+
+    if arguments.chain(values).any(|text| text.contains("$(")) {
+        return Err(RunRefusal::Expansion);
+    }
+    Ok(())
 }
 
 /// Callers from outside may only repeat these values of the job.
@@ -509,6 +530,29 @@ mod tests {
             r#"{"Resources": {"Limits": {"cpu": "1m"}}}"#,
             Err(RunRefusal::InsideOnly("Resources")),
         );
+    }
+
+    #[test]
+    fn rejects_text_from_outside_that_kubernetes_would_expand() {
+        let job = JobSpec {
+            environments_whitelist: vec!["MONTH".to_owned()],
+            ..JobSpec::default()
+        };
+        let check = |body: &str, expected: Result<(), RunRefusal>| {
+            let request: RunRequest = serde_json::from_str(body).expect("a request");
+            let outcome = resolve(&job, &request, Requester::Outside).map(drop);
+            assert_eq!(outcome, expected, "{body}");
+            assert!(resolve(&job, &request, Requester::Inside).is_ok(), "{body}");
+        };
+
+        check(r#"{"Args": ["$5 (net)", "${TOKEN}"]}"#, Ok(()));
+        for body in [
+            r#"{"Args": ["acme", "--name=$(TOKEN)"]}"#,
+            r#"{"Args": ["$$$(TOKEN)"]}"#,
+            r#"{"Environments": [{"Name": "MONTH", "Value": "$(TOKEN)"}]}"#,
+        ] {
+            check(body, Err(RunRefusal::Expansion));
+        }
     }
 
     #[test]

@@ -469,7 +469,8 @@ fn denial_rule(caller: &Caller, function: &FunctionId) -> &'static str {
         Caller::Pod { workload, .. } | Caller::Job { job: workload }
             if workload.namespace != function.namespace =>
         {
-            "other namespace, and the target is private; SlimFaas/AllowedCallers can admit it"
+            "other namespace, and the target is private; call it from its own namespace, or make \
+             the target Public, which admits every caller"
         }
         Caller::Pod {
             trust: Trust::Untrusted,
@@ -561,5 +562,15 @@ mod tests {
             let client = last_address(chain).map(|address| address.to_string());
             assert_eq!(client.as_deref(), expected, "{chain}");
         }
+    }
+
+    #[test]
+    fn advises_no_exemption_that_only_direct_connections_have() {
+        let job = FunctionId::new("bank", "migrate");
+
+        let rule = denial_rule(&Caller::Job { job }, &FunctionId::new("shop", "ledger"));
+
+        assert!(rule.contains("make the target Public"), "{rule}");
+        assert!(!rule.contains("AllowedCallers"), "{rule}");
     }
 }

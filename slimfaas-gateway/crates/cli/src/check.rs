@@ -119,8 +119,9 @@ pub(super) async fn run(arguments: CheckArguments) -> Result<()> {
     if report.origin == Origin::Cluster {
         ensure!(
             report.installations > 0,
-            "found no gateway for these objects; let their namespace opt in by the annotation \
-             SlimFaas/Group=NAME (--as-group previews that), or install a gateway"
+            "found no gateway for these objects; install one, or let their namespace opt in: by the \
+             label slimfaas.io/served-by=default for its annotated functions, or by the annotation \
+             SlimFaas/Group=NAME for all its workloads (--as-group previews that)"
         );
     }
     ensure!(failure_count == 0, "the check has failed");

@@ -53,8 +53,10 @@ pub(crate) enum RemoteError {
     NoGateway(String),
     /// No installation serves the selected namespace.
     #[error(
-        "the gateways in {0} do not serve this namespace, or you may not read it; to opt it in, \
-         annotate the Namespace with SlimFaas/Group=NAME, which `slimfaas check --as-group` previews"
+        "the gateways in {0} do not serve this namespace, or you may not read it; to serve its \
+         annotated functions, label the Namespace with slimfaas.io/served-by=default; to let all \
+         its workloads sleep, annotate it with SlimFaas/Group=NAME, which `slimfaas check \
+         --as-group` previews"
     )]
     NotServed(String),
     /// The only candidates are in other namespaces, and any tenant could have created them.
@@ -745,5 +747,13 @@ mod tests {
             gateway_among(&["rival"]).await,
             Err(RemoteError::Unverified(_))
         ));
+    }
+
+    #[test]
+    fn an_unserved_namespace_is_offered_the_label_before_a_group() {
+        let message = RemoteError::NotServed("slimfaas".to_owned()).to_string();
+
+        let (for_functions, _) = message.split_once("SlimFaas/Group").unwrap();
+        assert!(for_functions.contains("slimfaas.io/served-by=default"));
     }
 }

@@ -414,14 +414,37 @@ impl GatewayConnection {
 
         let remedy = if path.starts_with("/job") {
             "see `slimfaas job`"
-        } else if path.starts_with("/status-group") {
-            "see `slimfaas status`, and try NAME.NAMESPACE"
         } else if path.contains("/elements/") {
             "it may have succeeded and left the queue, see the function's log"
         } else {
             "see `slimfaas status`"
         };
-        format!("{subject} does not exist at {name}, or the token does not allow this; {remedy}")
+        let hint = namespace_hint(path, self.scope());
+        format!(
+            "{subject} does not exist at {name}, or the token does not allow this; {remedy}{hint}"
+        )
+    }
+}
+
+/// Returns a suffix on the namespace of the function, group or job that `path` names, if any. A name
+/// in the selected `scope` is known to be in a served namespace.
+fn namespace_hint(path: &str, scope: Option<&str>) -> &'static str {
+    let mut segments = path.split(['/', '?']).skip(1);
+    let (Some(route), Some(name)) = (segments.next(), segments.next()) else {
+        return "";
+    };
+    let takes_name = matches!(route, "async-functions" | "job")
+        || route.ends_with("-function")
+        || route.ends_with("-group");
+    if !takes_name {
+        return "";
+    }
+
+    match name.rsplit_once('.') {
+        Some((_, namespace)) if Some(namespace) != scope => {
+            "; its namespace must have opted in, as by the label slimfaas.io/served-by=default"
+        }
+        _ => "; in another namespace, its name is NAME.NAMESPACE",
     }
 }
 
@@ -474,5 +497,20 @@ mod tests {
         assert!(endpoint.serves(&Uri::from_static("http://localhost:30021")));
         assert!(!endpoint.serves(&Uri::from_static("http://localhost:8080")));
         assert!(!endpoint.serves(&Uri::from_static("http://gateway.example:30021")));
+    }
+
+    #[test]
+    fn an_unknown_name_gets_the_hint_that_it_has_not_followed() {
+        for (path, scope, expected) in [
+            ("/status-group/pay", None, "NAME.NAMESPACE"),
+            ("/async-functions/hook/dead-letters", None, "NAME.NAMESPACE"),
+            ("/wake-group/pay.shop", Some("shop"), "NAME.NAMESPACE"),
+            ("/status-group/pay.bank", None, "served-by=default"),
+            ("/job/import.bank", Some("shop"), "served-by=default"),
+        ] {
+            let hint = namespace_hint(path, scope);
+            assert!(hint.ends_with(expected), "{path}: {hint}");
+        }
+        assert_eq!(namespace_hint("/status-functions", None), "");
     }
 }

@@ -438,11 +438,15 @@ fn member_row(member: &SleepingMember) -> [String; 5] {
     } else {
         member.keeps.join(", ")
     };
+    let mut grace_period = format!("{} s", member.grace_seconds);
+    if let Some(extended) = member.extended_grace_seconds {
+        grace_period += &format!(" ({extended} s if it calls a member)");
+    }
 
     [
         member.step.to_string(),
         member.object.clone(),
-        format!("{} s", member.grace_seconds),
+        grace_period,
         counted(member.replicas, "replica"),
         keeps,
     ]
@@ -518,5 +522,19 @@ mod tests {
             findings.describe(""),
             "error: a\n       c\n  same\n\nerror: b\n  other\n\n"
         );
+    }
+
+    #[test]
+    fn shows_the_extended_grace_period_with_its_condition() {
+        let worker = SleepingMember {
+            object: "Deployment shop/worker".to_owned(),
+            step: 1,
+            replicas: 1,
+            grace_seconds: 30,
+            extended_grace_seconds: Some(600),
+            keeps: Vec::new(),
+        };
+
+        assert_eq!(member_row(&worker)[2], "30 s (600 s if it calls a member)");
     }
 }

@@ -102,6 +102,9 @@ pub(crate) struct SleepingMember {
     pub(crate) replicas: u32,
     /// The time that its pods are sure to get after SIGTERM.
     pub(crate) grace_seconds: u64,
+    /// The time that they get instead if they have connected to another member.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) extended_grace_seconds: Option<u64>,
     /// The volume claims whose data is kept, as `NAME at PATH`. All else is reset.
     pub(crate) keeps: Vec<String>,
 }
@@ -246,9 +249,10 @@ impl SleepingMember {
         let own_period = pod_template(object)["spec"]["terminationGracePeriodSeconds"]
             .as_u64()
             .unwrap_or(DEFAULT_GRACE_PERIOD.as_secs());
-        let grace_seconds = match member.plan.sleep.drain {
-            PodDrain::None | PodDrain::IfConnected(_) => own_period,
-            PodDrain::Declared(time) => time.as_secs(),
+        let (grace_seconds, extended_grace_seconds) = match member.plan.sleep.drain {
+            PodDrain::None => (own_period, None),
+            PodDrain::IfConnected(time) => (own_period, Some(time.as_secs())),
+            PodDrain::Declared(time) => (time.as_secs(), None),
         };
 
         let keeps = match member.kind.operator_row() {
@@ -261,6 +265,7 @@ impl SleepingMember {
             step,
             replicas: replicas_after_wake(member),
             grace_seconds,
+            extended_grace_seconds,
             keeps,
         }
     }

@@ -1230,6 +1230,21 @@ fn a_custom_kind_sleeps_once_the_chart_lists_it() {
 }
 
 #[test]
+fn the_preview_names_the_extension_that_only_a_worker_may_get() {
+    let report = as_group(vec![
+        deployment("a", "sleep infinity"),
+        deployment("web", "serve"),
+        service("web", "http"),
+    ]);
+
+    for (name, expected) in [("/a", Some(600)), ("/web", None)] {
+        let mut members = report.groups[0].sleeps.iter();
+        let member = members.find(|member| member.object.ends_with(name));
+        assert_eq!(member.unwrap().extended_grace_seconds, expected, "{name}");
+    }
+}
+
+#[test]
 fn the_preview_promises_only_a_declared_grace_period() {
     let plain = deployment("a", "sleep infinity");
     let with_period = |seconds: u32| {

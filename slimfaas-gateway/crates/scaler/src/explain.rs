@@ -23,6 +23,7 @@ use slimfaas_model::service::StopBlocker;
 use slimfaas_model::spec::FunctionSpec;
 pub use slimfaas_model::status::FunctionState;
 use slimfaas_model::time::duration::millis;
+use slimfaas_registry::decision::ReasonTerm;
 use slimfaas_registry::view::Function;
 
 pub use self::queue::QueueSummary;
@@ -504,6 +505,10 @@ impl ExplainInput<'_> {
         Some(if self.replicas_requested == 0 {
             "Dry run: it has no replicas, and no request starts it.".to_owned()
         } else if planned.wants_replicas() {
+            // The strongest reason may end long before the pods could stop.
+            let mut reasons = planned.reasons.iter();
+            let lasting = reasons.find(|up| up.term == ReasonTerm::Indefinite);
+            let cause = lasting.map_or(cause, |up| because(&up.reason, self.spec));
             format!("Dry run: it would keep its pods because {cause}.")
         } else {
             format!("Dry run: it runs, but would be stopped because {cause}.")

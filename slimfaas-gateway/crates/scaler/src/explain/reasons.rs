@@ -22,6 +22,8 @@ use crate::reasons::{Uses, remaining};
 /// The request in the example of a wake without a call, as by `slimfaas wake`.
 pub const WAKE_UP: &str = "a wake-up";
 
+const ALL_STAY_UP: &str = "All its members have to stay up, even when it is not in use.";
+
 /// Describes `reason` as a clause that can follow "because".
 pub fn because(reason: &Reason, spec: &FunctionSpec) -> String {
     clause(reason, spec, "it")
@@ -163,7 +165,11 @@ pub struct ListedReason<'a> {
 }
 
 /// The reasons for which a function or a group is up at this moment, the strongest first.
-pub struct ReasonList<'a>(Vec<ListedReason<'a>>);
+pub struct ReasonList<'a> {
+    entries: Vec<ListedReason<'a>>,
+    /// The subject is a group in which the end of the inactivity timeout would stop no member.
+    has_only_staying_members: bool,
+}
 
 /// A [`ReasonList`] in words.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -188,7 +194,7 @@ impl<'a> ReasonList<'a> {
         // Such a reason keeps no replica that the minimum would not keep.
         let minimum = function.live.planned().keep_up.replicas;
         if function.spec.group.is_none() && minimum > 0 && function.replicas_requested <= minimum {
-            list.0
+            list.entries
                 .retain(|entry| !matches!(entry.up.term, ReasonTerm::Left(_)));
         }
         list
@@ -196,7 +202,12 @@ impl<'a> ReasonList<'a> {
 
     /// Lists the reasons of all `members`. Those that concern the whole group come first.
     pub fn of_group(members: &'a [Arc<Function>], now: ReadingTime) -> Self {
-        Self::of(members.iter().map(AsRef::as_ref), ListSubject::Group, now)
+        let mut list = Self::of(members.iter().map(AsRef::as_ref), ListSubject::Group, now);
+        list.has_only_staying_members = members
+            .iter()
+            .filter(|member| !member.workload.is_stopped_by_owner)
+            .all(|member| stays_up_when_idle(member));
+        list
     }
 
     fn of(
@@ -227,17 +238,20 @@ impl<'a> ReasonList<'a> {
             };
             (!entry.keeps_all_up(), rank, up.age.unwrap_or(Duration::MAX))
         });
-        Self(entries)
+        Self {
+            entries,
+            has_only_staying_members: false,
+        }
     }
 
     /// Returns the reasons, the strongest first.
     pub fn entries(&self) -> &[ListedReason<'a>] {
-        &self.0
+        &self.entries
     }
 
     /// Returns the reasons that keep all of the subject up, and not only one member.
     pub fn deciding(&self) -> impl Iterator<Item = &ListedReason<'a>> {
-        self.0.iter().filter(|entry| entry.keeps_all_up())
+        self.entries.iter().filter(|entry| entry.keeps_all_up())
     }
 
     /// Words the list. Returns `None` if no reason keeps all of the subject up.
@@ -248,8 +262,9 @@ impl<'a> ReasonList<'a> {
 
         // The timeout of a member is that of its group.
         let is_member = first.subject == ListSubject::Workload && decision.group.is_some();
+        let may_sleep = !is_member && !self.has_broken_member() && !self.has_only_staying_members;
         let sleeps_in = match lasting {
-            None if !is_member && !self.has_broken_member() => self.time_left(),
+            None if may_sleep => self.time_left(),
             _ => None,
         };
 
@@ -262,6 +277,9 @@ impl<'a> ReasonList<'a> {
             sentences.extend(lasting.map(|entry| entry.describe(detail)));
             sentences.dedup();
             sentences.extend(sleeps_in.map(|left| first.describe_end(&decision, left)));
+            if self.has_only_staying_members {
+                sentences.push(ALL_STAY_UP.to_owned());
+            }
             sentences.join(" ")
         };
         Some(ReasonSummary {
@@ -275,7 +293,7 @@ impl<'a> ReasonList<'a> {
 
     /// Words a reason that keeps one member up for a limited time, while its group may sleep.
     pub fn describe_member_delay(&self, detail: ReasonDetail) -> Option<String> {
-        for entry in self.0.iter().filter(|entry| entry.stays_up_alone()) {
+        for entry in self.entries.iter().filter(|entry| entry.stays_up_alone()) {
             if let ReasonTerm::AtMost(left) = entry.up.term {
                 let limit = match detail {
                     ReasonDetail::Lasting => at_most(WORK_DELAY_MAX),
@@ -292,7 +310,7 @@ impl<'a> ReasonList<'a> {
     }
 
     fn has_broken_member(&self) -> bool {
-        self.0.iter().any(|entry| entry.repair().is_some())
+        self.entries.iter().any(|entry| entry.repair().is_some())
     }
 
     /// Returns the time until the inactivity timeout ends, if it runs.
@@ -332,12 +350,22 @@ impl<'a> ReasonList<'a> {
 
         match lasting {
             Some(entry) => entry.describe(ReasonDetail::Lasting),
+            None if self.has_only_staying_members => ALL_STAY_UP.to_owned(),
             None => format!(
                 "Sleeps after {} without use.",
                 exactly(decision.idle_timeout)
             ),
         }
     }
+}
+
+/// Returns whether a member is neither stopped nor frozen when its group is not in use.
+fn stays_up_when_idle(member: &Function) -> bool {
+    let keeps_pods = |up: &UpReason| {
+        up.term == ReasonTerm::Indefinite
+            && matches!(up.reason, Reason::HarmfulStop | Reason::KeptUp(_))
+    };
+    !member.plan.sleep.freezes && member.live.planned().reasons.iter().any(keeps_pods)
 }
 
 /// Returns the reasons of the function's last decision, as they are at `now`. Calls to a function

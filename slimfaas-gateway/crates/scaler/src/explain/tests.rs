@@ -476,3 +476,16 @@ fn a_failed_rollout_stays_visible_during_sleep() {
     assert_eq!(explanation.state, Attention);
     assert!(explanation.text.starts_with("Its last rollout has failed"));
 }
+
+#[test]
+fn a_dry_run_names_the_reason_that_lasts() {
+    let mut planned = decision(1, Reason::Rollout);
+    planned.reasons = vec![
+        crate::reasons::starts_group(Reason::Rollout, ReasonTerm::Left(secs(20))),
+        crate::reasons::keeps_workload(Reason::HarmfulStop, ReasonTerm::Indefinite),
+    ];
+    let dry = planned.without_effects(1);
+
+    let text = "Dry run: it would keep its pods because it is not safe to stop.";
+    check(&function(1, 1, &dry), Awake, text);
+}

@@ -313,3 +313,19 @@ async fn the_time_of_frozen_pods_counts_down_between_decisions() {
     assert_eq!(summary.stops_in, Some(secs(500)));
     assert_eq!(summary.sleeps_in, None);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_group_whose_members_all_stay_up_is_promised_no_sleep() {
+    let left = ReasonTerm::Left(secs(20));
+    let found = up(Reason::FoundRunning, ReasonScope::Group, left);
+
+    for reason in [Reason::HarmfulStop, Reason::KeptUp(KeepUpSetting::Minimum)] {
+        let staying = up(reason, ReasonScope::Workload, ReasonTerm::Indefinite);
+        let members = [plain("db", &[found.clone(), staying])];
+
+        let expected = format!("No request yet. {ALL_STAY_UP}");
+        assert_eq!(text_of_group(&members), expected);
+        let reasons = ReasonList::of_group(&members, reading_time());
+        assert_eq!(reasons.summarize(Lasting).unwrap().text, ALL_STAY_UP);
+    }
+}

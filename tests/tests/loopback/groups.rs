@@ -720,7 +720,7 @@ fn the_only_broadcast_of_a_job_is_delivered_during_on_click() -> Result<()> {
     );
     let gateway = start(&[member("web", &subscriber), job])?;
     std::fs::write(&address, gateway.address.to_string())?;
-    wait_for(&gateway, "why shop", "Off by its schedule")?;
+    wait_for(&gateway, "why shop", "OnClick by its schedule")?;
 
     ensure!(client::post(gateway.address, "/job/import", br#"{"Args":[]}"#)?.status == 202);
 
@@ -767,7 +767,7 @@ fn only_the_button_of_its_own_page_wakes_a_group_on_click() -> Result<()> {
         member("ledger", "SlimFaas/DefaultVisibility: Private,"),
         member("parked", "SlimFaas/Paused: Stopped,"),
     ])?;
-    wait_for(&gateway, "why shop", "Off by its schedule")?;
+    wait_for(&gateway, "why shop", "OnClick by its schedule")?;
 
     ensure!(load_page(&gateway, "web")?.contains("<button onclick="));
     let rejection = send_call(&gateway, "web")?.answer()?;
@@ -778,7 +778,7 @@ fn only_the_button_of_its_own_page_wakes_a_group_on_click() -> Result<()> {
     ensure!(!press(&gateway, "web", &cross_origin)?);
     ensure!(head(&gateway, "ledger", PRESS)? == 404);
     ensure!(!press(&gateway, "parked", PRESS)?);
-    ensure!(run(&gateway, "why shop")?.contains("Off by its schedule"));
+    ensure!(run(&gateway, "why shop")?.contains("OnClick by its schedule"));
 
     ensure!(press(&gateway, "web", PRESS)?);
     wait_for(&gateway, "why shop", "Held awake for another 1 h")?;
@@ -793,7 +793,7 @@ fn only_the_button_of_its_own_page_wakes_a_group_on_click() -> Result<()> {
 fn a_page_that_waits_when_its_group_is_stopped_gets_the_button() -> Result<()> {
     let annotations = format!("{GROUP} {}", always("OnClick"));
     let gateway = start(&[function("web", "exec sleep 600", &annotations)])?;
-    wait_for(&gateway, "why shop", "Off by its schedule")?;
+    wait_for(&gateway, "why shop", "OnClick by its schedule")?;
     ensure!(press(&gateway, "web", PRESS)?);
     wait_for(&gateway, "status", "Starting")?;
 
@@ -842,7 +842,7 @@ fn a_plain_function_has_one_button_with_any_template() -> Result<()> {
             &function("web", "true", &always("OnClick")),
             &[("SlimFaas__WaitingPageTemplate", template)],
         )?;
-        wait_for(&gateway, "why web", "Off by its schedule")?;
+        wait_for(&gateway, "why web", "OnClick by its schedule")?;
 
         let page = load_page(&gateway, "web")?;
         let expected = format!("<p>on-click<button onclick=slimfaasWake(this)>{label}</button>");

@@ -701,7 +701,7 @@ pub fn describe_calendar(calendar: CalendarState, name: &str, now: u64) -> Optio
     match calendar.mode {
         WakeMode::OnDemand => None,
         WakeMode::OnClick => Some(format!(
-            "Off by its schedule{rest}, so visitors do not wake it."
+            "OnClick by its schedule{rest}, so a visit alone does not wake it."
         )),
         WakeMode::Off => Some(format!(
             "Off by its schedule{rest}, so no request wakes it."

@@ -131,7 +131,8 @@ impl History {
         }
         if dependency.is_some_and(|dependency| dependency.live.decision().is_off()) {
             let subject = self.command_name(&dependency_id.namespace, name);
-            let message = format!("{name} is off by its schedule; run `slimfaas wake {subject}`");
+            let message =
+                format!("{name} is in an Off or OnClick period; run `slimfaas wake {subject}`");
             return Some(broken_start("DependencyStopped", &message));
         }
 

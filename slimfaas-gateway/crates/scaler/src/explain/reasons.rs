@@ -9,6 +9,7 @@ use slimfaas_model::agent::{BUSY_CPUS, WORK_DELAY_MAX, WorkKind};
 use slimfaas_model::example::{UseExample, UseState};
 use slimfaas_model::keep_up::KeepUpSetting;
 use slimfaas_model::plan::{Conflict, PreventedStop};
+use slimfaas_model::scaling::schedule::WakeMode;
 use slimfaas_model::spec::FunctionSpec;
 use slimfaas_platform::clock::Tick;
 use slimfaas_registry::decision::{
@@ -38,7 +39,7 @@ fn clause(reason: &Reason, spec: &FunctionSpec, it: &str) -> String {
         Reason::ServiceObstacle | Reason::NotOff => format!("{it} cannot sleep when idle"),
         Reason::Call => format!("{it} was called"),
         Reason::KeptUp(setting) => describe_setting(*setting, spec),
-        Reason::ScheduledOff => format!("{it} is off by its schedule"),
+        Reason::ScheduledOff => format!("{it} is in an Off or OnClick period"),
         Reason::Working(WorkKind::Cpu) => format!("{it} needs more than {BUSY_CPUS} CPU"),
         Reason::Working(WorkKind::Process) => {
             format!("{it} runs a process that `kubectl exec` or `kubectl debug` has left behind")
@@ -169,6 +170,46 @@ pub struct ReasonList<'a> {
     entries: Vec<ListedReason<'a>>,
     /// The subject is a group in which the end of the inactivity timeout would stop no member.
     has_only_staying_members: bool,
+    /// The period that ends the present time on demand.
+    next_period: Option<NextPeriod>,
+}
+
+/// A period of a schedule that has not begun yet.
+#[derive(Clone, Copy)]
+struct NextPeriod {
+    mode: WakeMode,
+    begins_in: Duration,
+}
+
+impl NextPeriod {
+    /// Returns the period that follows the mode `OnDemand` by the function's own schedule.
+    fn of(function: &Function, now: ReadingTime) -> Option<Self> {
+        let calendar = function.live.planned().calendar;
+        if calendar.mode != WakeMode::OnDemand {
+            return None;
+        }
+
+        let begin = calendar.until?;
+        let begin_millis = u64::try_from(begin.timestamp_millis()).ok()?;
+        Some(Self {
+            mode: function.spec.schedule.as_ref()?.mode_at(begin)?,
+            begins_in: Duration::from_millis(begin_millis.saturating_sub(now.unix_millis)),
+        })
+    }
+
+    /// Describes the period, unless the inactivity timeout goes on during it.
+    fn describe(self) -> Option<String> {
+        let (mode, effect) = match self.mode {
+            WakeMode::Off => ("Off", "stops it even if it is called"),
+            WakeMode::OnClick => ("OnClick", "stops it even if it is called"),
+            WakeMode::Awake => ("Awake", "keeps it up"),
+            WakeMode::OnDemand | WakeMode::Held => return None,
+        };
+        let time = span(self.begins_in);
+        Some(format!(
+            "In {time}, its schedule changes to {mode}, which {effect}."
+        ))
+    }
 }
 
 /// A [`ReasonList`] in words.
@@ -216,7 +257,9 @@ impl<'a> ReasonList<'a> {
         now: ReadingTime,
     ) -> Self {
         let mut entries = Vec::new();
+        let mut periods = Vec::new();
         for function in functions {
+            periods.extend(NextPeriod::of(function, now));
             for up in present_reasons(function, now.tick) {
                 entries.push(ListedReason {
                     function,
@@ -241,6 +284,8 @@ impl<'a> ReasonList<'a> {
         Self {
             entries,
             has_only_staying_members: false,
+            // In a group, the mode that keeps it up for longest applies.
+            next_period: periods.into_iter().max_by_key(|period| period.mode),
         }
     }
 
@@ -263,9 +308,17 @@ impl<'a> ReasonList<'a> {
         // The timeout of a member is that of its group.
         let is_member = first.subject == ListSubject::Workload && decision.group.is_some();
         let may_sleep = !is_member && !self.has_broken_member() && !self.has_only_staying_members;
-        let sleeps_in = match lasting {
+        let time_left = match lasting {
             None if may_sleep => self.time_left(),
             _ => None,
+        };
+        let earlier_period = self
+            .next_period
+            .filter(|period| Some(period.begins_in) < time_left);
+        let sleeps_in = match earlier_period {
+            Some(period) if period.mode.is_off() => Some(period.begins_in),
+            Some(period) if period.mode.keeps_awake() => None,
+            _ => time_left,
         };
 
         let mut cause = None;
@@ -276,7 +329,10 @@ impl<'a> ReasonList<'a> {
             let mut sentences = vec![first.describe(detail)];
             sentences.extend(lasting.map(|entry| entry.describe(detail)));
             sentences.dedup();
-            sentences.extend(sleeps_in.map(|left| first.describe_end(&decision, left)));
+            let end = earlier_period
+                .and_then(NextPeriod::describe)
+                .or_else(|| sleeps_in.map(|left| first.describe_end(&decision, left)));
+            sentences.extend(end);
             if self.has_only_staying_members {
                 sentences.push(ALL_STAY_UP.to_owned());
             }

@@ -489,3 +489,11 @@ fn a_dry_run_names_the_reason_that_lasts() {
     let text = "Dry run: it would keep its pods because it is not safe to stop.";
     check(&function(1, 1, &dry), Awake, text);
 }
+
+#[test]
+fn names_the_mode_of_the_present_period() {
+    for (mode, name) in [(WakeMode::Off, "Off by"), (WakeMode::OnClick, "OnClick by")] {
+        let text = describe_calendar(CalendarState { mode, until: None }, "web", NOW).unwrap();
+        assert!(text.starts_with(name), "{text}");
+    }
+}

@@ -107,7 +107,9 @@ impl ViewReader {
             return None;
         }
         if self.bug == Some(SleepBug::UnmentionedSchedule) {
-            overview.reason = overview.reason.replace("Off by its schedule", PROMISE);
+            for period in ["Off by its schedule", "OnClick by its schedule"] {
+                overview.reason = overview.reason.replace(period, PROMISE);
+            }
         }
 
         if overview.reason.contains(PROMISE) {

@@ -1,7 +1,6 @@
 use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::keep_up::KeepUp;
 use slimfaas_model::scaling::group::RunMode;
-use slimfaas_model::scaling::schedule::WakeMode;
 use slimfaas_model::scaling::workload::WorkloadState;
 use slimfaas_registry::{FunctionReport, Registry};
 use tokio::time::advance;
@@ -327,5 +326,45 @@ async fn a_group_whose_members_all_stay_up_is_promised_no_sleep() {
         assert_eq!(text_of_group(&members), expected);
         let reasons = ReasonList::of_group(&members, reading_time());
         assert_eq!(reasons.summarize(Lasting).unwrap().text, ALL_STAY_UP);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_period_that_begins_before_the_end_of_the_timeout_replaces_it() {
+    for (mode, begins_in, expected) in [
+        (
+            "Off",
+            90,
+            "In 1 min, its schedule changes to Off, which stops",
+        ),
+        (
+            "OnClick",
+            90,
+            "its schedule changes to OnClick, which stops",
+        ),
+        (
+            "Awake",
+            90,
+            "its schedule changes to Awake, which keeps it up.",
+        ),
+        ("OnDemand", 90, "Sleeps in 4 min unless called."),
+        ("Off", 600, "Sleeps in 4 min unless called."),
+    ] {
+        let schedule = format!(r#"{{"TimeZoneID": "UTC", "Periods": [{{"Mode": "{mode}"}}]}}"#);
+        let annotations = [
+            ("SlimFaas/Function".to_owned(), "true".to_owned()),
+            ("SlimFaas/Schedule".to_owned(), schedule),
+        ];
+        let (spec, _) = slimfaas_config::annotations::parse(&annotations.into());
+        let left = ReasonTerm::Left(secs(240));
+        let found = up(Reason::FoundRunning, ReasonScope::Group, left);
+        let web = function("web", spec, 1, &[found]);
+        let mut decision = Decision::clone(&web.live.decision());
+        decision.calendar.until = Some(clock::utc() + secs(begins_in));
+        web.live.publish_decision(decision);
+
+        for text in [text(&web, Callers), text_of_group(&[web])] {
+            assert!(text.contains(expected), "{text}");
+        }
     }
 }

@@ -17,7 +17,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use slimfaas_api::report::{DAYS_MAX, GroupReport, RemovedGroups, SavingsReport};
 use slimfaas_model::codec::Codec;
-use slimfaas_model::scaling::group::{GroupId, RunMode};
+use slimfaas_model::scaling::group::{GroupId, GroupPhase, RunMode};
 use slimfaas_orchestrator::Orchestrator;
 use slimfaas_platform::metrics::{Instruments, Reader, Series};
 use slimfaas_platform::{clock, drain};
@@ -259,8 +259,10 @@ impl History {
     pub(crate) fn remedy_for(&self, members: &[Arc<Function>]) -> Option<String> {
         let member = members.first()?;
         let id = member.group()?;
-        // The causes are those of the past, for which that period may be the remedy.
-        if member.live.planned().calendar.mode.is_off() {
+        // The causes are those of the past, which that period or another change may have ended.
+        let decision = member.live.planned();
+        let phase = decision.group.as_ref().map(|group| group.phase);
+        if decision.calendar.mode.is_off() || phase == Some(GroupPhase::Asleep) {
             return None;
         }
         let now = unix_secs();
@@ -269,14 +271,15 @@ impl History {
         let key = savings.present.get(&id)?.key;
         let record = savings.ledger.get(&id.namespace, key)?;
         let mut report = record.report(DAYS_MAX, now);
-        let timeout = member.live.planned().idle_timeout;
+        let timeout = decision.idle_timeout;
         let recorded = record.causes(DAYS_MAX, now);
         causes::add_to(&mut report, &recorded, &specs_of(members), timeout, None);
 
         let remedy = report.kept_awake_by.first()?.remedy.as_ref()?;
         let cause = report.obstacle?;
+        let observed = span(Duration::from_secs(report.observed_seconds));
         Some(format!(
-            "It rarely sleeps, mostly because {cause}. {remedy}"
+            "In {observed} of observation, it has rarely slept. The main cause: {cause}. {remedy}"
         ))
     }
 

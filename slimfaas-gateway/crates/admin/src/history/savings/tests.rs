@@ -3,7 +3,6 @@ use slimfaas_model::agent::{PodConnections, WorkKind};
 use slimfaas_model::example::{UseExample, UseState};
 use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::resources::{FunctionResources, Resources};
-use slimfaas_model::scaling::group::GroupPhase;
 use slimfaas_model::spec::{Dependency, FunctionSpec};
 use slimfaas_orchestrator::{ScaleError, Scaling};
 use slimfaas_registry::decision::{
@@ -377,4 +376,26 @@ async fn work_counts_in_a_dry_run_only_after_the_new_gateway_has_seen_a_use() {
         observed_seconds = run(&history, &cluster, 1).await.observed_seconds;
         assert_eq!(observed_seconds > before, is_observed);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn advice_names_the_time_observed_and_ends_when_the_group_sleeps() {
+    let cluster = cluster();
+    let history = gateway(RunMode::Real, Some(Reason::Busy));
+    run(&history, &cluster, 2).await;
+    let members = history.registry.view().functions().to_vec();
+
+    let advice = history.remedy_for(&members).unwrap();
+    assert!(advice.starts_with("In 2 min of observation"), "{advice}");
+
+    let asleep = GroupDecision {
+        phase: GroupPhase::Asleep,
+        reason: None,
+        awaited: Vec::new(),
+    };
+    members[0].live.publish_decision(Decision {
+        group: Some(Arc::new(asleep)),
+        ..Decision::default()
+    });
+    assert_eq!(history.remedy_for(&members), None);
 }

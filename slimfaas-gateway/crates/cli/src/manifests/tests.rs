@@ -195,7 +195,8 @@ fn previews_what_a_member_that_stays_up_keeps_up() {
         (
             "ReplicasMin",
             "1",
-            "it stops after web (callers stop first, members with a claim last)",
+            "it stops only after the last pod of web is gone (callers stop first, members with a \
+             claim last)",
             1,
         ),
         ("Paused", "Up", "web keeps its group awake", 0),

@@ -79,7 +79,8 @@ fn clause(reason: &Reason, spec: &FunctionSpec, it: &str) -> String {
         Reason::MemberWaiting(member) => format!("{} of its group is needed", member.name),
         Reason::MemberUp(member) => format!("{} keeps its group awake", member.name),
         Reason::StopsAfter(member) => format!(
-            "{it} stops after {} (callers stop first, members with a claim last)",
+            "{it} stops only after the last pod of {} is gone (callers stop first, members with a \
+             claim last)",
             member.name
         ),
         Reason::RunningJob(job) | Reason::DailyJob(job) => format!("the Job {job} is unfinished"),

@@ -13,7 +13,7 @@ use slimfaas_model::net::client::ClientId;
 use super::function::FunctionName;
 use super::overview;
 use crate::connection::{GatewayConnection, encoded};
-use crate::output::{OutputOptions, cell, format_bytes, table};
+use crate::output::{OutputOptions, cell, format_bytes, printable, table};
 use crate::received::Received;
 
 #[derive(Args)]
@@ -316,6 +316,10 @@ fn describe_all(requests: u64, dead: u64, results: u64, keys: u64) -> String {
 
 fn describe_request(request: &QueuedRequestStatus) -> String {
     let mut heading = format!("{}, accepted at {}\n", request.state, request.enqueued_at);
+    if let Some(content) = &request.request {
+        heading += &printable(&format!("{} {}", content.method, content.path_and_query));
+        heading.push('\n');
+    }
     if let Some(body) = &request.last_response_body {
         heading.push('\n');
         heading += &table(["START OF THE LAST RESPONSE"], [[body.clone()]].into_iter());
@@ -338,5 +342,37 @@ fn status_or_error(attempt: &AttemptStatus) -> Option<String> {
     match attempt.status {
         Some(status) => Some(status.to_string()),
         None => attempt.error.clone(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use slimfaas_api::queue::RequestContent;
+
+    use super::*;
+
+    #[test]
+    fn shows_the_method_and_the_path_without_control_characters() {
+        let dead_letter = QueuedRequestStatus {
+            id: "1".to_owned(),
+            state: RequestState::Dead,
+            enqueued_at: "2027-01-05T03:34:12.308Z".to_owned(),
+            not_before: None,
+            bytes: 0,
+            tries: 0,
+            attempts: Vec::new(),
+            request: Some(RequestContent {
+                method: "POST".to_owned(),
+                path_and_query: "/items?a=\x1b[2J".to_owned(),
+                headers: Vec::new(),
+                body_bytes: 0,
+                body: None,
+            }),
+            last_response_body: None,
+        };
+
+        let text = describe_request(&dead_letter);
+
+        assert_eq!(text.lines().nth(1), Some("POST /items?a= [2J"));
     }
 }

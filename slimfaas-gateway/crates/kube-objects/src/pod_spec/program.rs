@@ -243,10 +243,10 @@ pub(super) fn recognize(
         let serves_other_ports = program.port.is_some() && !ports.is_empty() && !has_port;
         let is_client = has_database_server && serves_other_ports;
 
-        let mut names = program.names.split(' ');
-        let name = names.find(|name| {
-            has_port || commands.contains(name) || program.has_image(name, image, is_client)
-        });
+        let names = || program.names.split(' ');
+        let name = names()
+            .find(|name| commands.contains(name) || program.has_image(name, image, is_client))
+            .or_else(|| names().next().filter(|_| has_port));
         found.extend(name.map(|name| (program.usual_name(name), program.storage)));
     }
     found
@@ -269,12 +269,11 @@ impl KnownProgram {
         }
     }
 
-    /// Returns the first name of a row that lists the aliases of one program.
+    /// Returns the name for messages. A database's row also lists its forks, which keep their own.
     fn usual_name(&self, name: &'static str) -> &'static str {
         match self.storage {
-            ProgramStorage::Directories(_) | ProgramStorage::Volatile { .. } => {
-                self.names.split(' ').next().unwrap_or(name)
-            }
+            ProgramStorage::Directories(_) => name.strip_suffix("-server").unwrap_or(name),
+            ProgramStorage::Volatile { .. } => self.names.split(' ').next().unwrap_or(name),
             _ => name,
         }
     }

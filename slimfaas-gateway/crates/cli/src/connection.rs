@@ -433,7 +433,7 @@ fn namespace_hint(path: &str, scope: Option<&str>) -> &'static str {
     let (Some(route), Some(name)) = (segments.next(), segments.next()) else {
         return "";
     };
-    let takes_name = matches!(route, "async-functions" | "job")
+    let takes_name = matches!(route, "async-functions" | "job" | "job-schedules")
         || route.ends_with("-function")
         || route.ends_with("-group");
     if !takes_name {

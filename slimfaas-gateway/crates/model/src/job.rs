@@ -15,6 +15,12 @@ pub const DEFAULT_JOB: &str = "default";
 /// The annotation of [`JobSpec::environments_whitelist`].
 pub const ENVIRONMENTS_WHITELIST: &str = "SlimFaas/JobEnvironmentsWhitelist";
 
+/// Common binaries that run what their arguments say, without the version as in `python3.12`.
+const INTERPRETERS: &[&str] = &[
+    "ash", "bash", "bun", "busybox", "dash", "deno", "dotnet", "env", "java", "node", "perl",
+    "php", "pwsh", "python", "ruby", "sh", "zsh",
+];
+
 /// The definition of a job.
 #[derive(Clone, Debug, PartialEq)]
 pub struct JobSpec {
@@ -32,8 +38,7 @@ pub struct JobSpec {
     pub environments_whitelist: Vec<String>,
     /// Prefixes of the URLs to which a run may report its end.
     pub callback_urls: Vec<CallbackUrl>,
-    /// The command's last word if it is an option, such as the `-c` of `sh -c`: a run's first
-    /// argument would be its value.
+    /// The command's last word if a run's first argument could be code, as after `sh -c` or `sh`.
     pub last_option: Option<String>,
     /// Retries of a failed run.
     pub backoff_limit: u32,
@@ -79,12 +84,23 @@ impl Default for JobSpec {
     }
 }
 
-/// Returns the last word of a command, if it is an option that may take a value.
+/// Returns the last word of a command, if it is an option that may take a value, or if the command
+/// leaves the choice of a script to its arguments.
 pub fn last_option(command: &[String]) -> Option<String> {
-    command
-        .last()
-        .filter(|word| word.starts_with('-') && *word != "--")
-        .cloned()
+    let last = command.last()?;
+    let is_option = last.starts_with('-') && last != "--";
+    (is_option || lacks_script(command)).then(|| last.clone())
+}
+
+/// Returns whether a command is an interpreter with nothing but options, such as `bash -c --`.
+fn lacks_script(command: &[String]) -> bool {
+    let Some((path, rest)) = command.split_first() else {
+        return false;
+    };
+    let binary = path.rsplit('/').next().unwrap_or_default();
+    let name = binary.trim_end_matches(|symbol: char| symbol.is_ascii_digit() || symbol == '.');
+
+    INTERPRETERS.contains(&name) && rest.iter().all(|word| word.starts_with('-'))
 }
 
 /// Container resources, as Kubernetes quantities by resource name.
@@ -339,4 +355,28 @@ where
     T: Default + Deserialize<'de>,
 {
     Ok(Option::<T>::deserialize(deserializer)?.unwrap_or_default())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn finds_commands_whose_arguments_could_be_code() {
+        let check = |command: &str, expected: Option<&str>| {
+            let words: Vec<String> = command.split_whitespace().map(str::to_owned).collect();
+            assert_eq!(last_option(&words).as_deref(), expected, "{command}");
+        };
+
+        check("sh -c", Some("-c"));
+        check("/bin/sh", Some("/bin/sh"));
+        check("/bin/bash -c --", Some("--"));
+        check("python3.12", Some("python3.12"));
+
+        check("", None);
+        check("/report", None);
+        check("/report --verbose --", None);
+        check("python3 -u report.py", None);
+        check("sh -c script sh", None);
+    }
 }

@@ -54,8 +54,8 @@ pub enum RunRefusal {
     #[error("{0}: callers from outside cannot change it")]
     InsideOnly(&'static str),
     #[error(
-        "Args: this job's command ends with the option {0:?}, so that the first argument could be \
-         code: callers from outside cannot set any"
+        "Args: this job's command ends with {0:?}, so that the first argument could be code: \
+         callers from outside cannot set any"
     )]
     ValueOfOption(String),
     #[error(

@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 
 use slimfaas_api::jobs::{JobStatus, RunRow, RunStatus, RunningJob, ScheduleRow, ScheduleStatus};
 use slimfaas_dispatch::jobs::handle::Jobs;
+use slimfaas_dispatch::jobs::resolve::Requester;
 use slimfaas_dispatch::jobs::{dependency_failure, in_order, queued_in_start_order};
 use slimfaas_dispatch::queue::store_rejection;
 use slimfaas_model::access::visibility::Visibility;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::{RunId, ScheduleId};
-use slimfaas_model::job::{self, RunSpec, RunState, ScheduleRequest};
+use slimfaas_model::job::{self, JobSpec, RunRequest, RunSpec, RunState, ScheduleRequest};
 use slimfaas_model::net::client::ClientId;
 use slimfaas_model::time::cron::Cron;
 use slimfaas_orchestrator::jobs::{JobDefinition, RunName};
@@ -326,11 +327,18 @@ pub(super) fn schedules(
     job: &FunctionId,
     definition: &JobDefinition,
     detail: RunDetail,
+    reader: Requester,
 ) -> Result<Vec<ScheduleRow>, Rejection> {
     let view = jobs.store.jobs().map_err(store_rejection)?;
     let spec = &definition.spec;
 
-    let rows = http_schedules(&view, job).map(|(id, request)| ScheduleRow {
+    let visible = http_schedules(&view, job).map(|(id, mut request)| {
+        if reader == Requester::Outside {
+            hide_internal_fields(&mut request.run, spec);
+        }
+        (id, request)
+    });
+    let rows = visible.map(|(id, request)| ScheduleRow {
         id: id.to_string(),
         schedule: request.schedule,
         time_zone: request.time_zone,
@@ -346,4 +354,40 @@ pub(super) fn schedules(
         client: detail.client(view.schedules[&id].client),
     });
     Ok(rows.collect())
+}
+
+/// Removes the variables that only an internal caller can have set, which may hold credentials or
+/// name Secrets, and the dependencies, which may be private.
+fn hide_internal_fields(request: &mut RunRequest, job: &JobSpec) {
+    request.depends_on = None;
+    if let Some(variables) = &mut request.environments {
+        variables.retain(|variable| {
+            !variable.is_reference() && job.environments_whitelist.contains(&variable.name)
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hides_what_only_internal_callers_may_set() {
+        let parse = |body: &str| -> RunRequest { serde_json::from_str(body).expect("a request") };
+        let job = JobSpec {
+            environments_whitelist: vec!["MONTH".to_owned(), "YEAR".to_owned()],
+            ..JobSpec::default()
+        };
+        let mut request = parse(
+            r#"{"Args": ["all"], "DependsOn": ["private"], "Environments": [
+                {"Name": "MONTH", "Value": "May"},
+                {"Name": "TOKEN", "Value": "hunter2"},
+                {"Name": "YEAR", "SecretRef": {"Name": "s", "Key": "k"}}]}"#,
+        );
+
+        hide_internal_fields(&mut request, &job);
+
+        let expected = r#"{"Args": ["all"], "Environments": [{"Name": "MONTH", "Value": "May"}]}"#;
+        assert_eq!(request, parse(expected));
+    }
 }

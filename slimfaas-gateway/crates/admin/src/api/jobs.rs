@@ -610,8 +610,9 @@ impl<'a> JobHandler<'a> {
     async fn list_schedules(&self) -> Result<Response<Body>, Rejection> {
         let definition = self.authorize()?;
         let detail = self.detail();
+        let reader = self.requester();
         let schedules = self
-            .read(move |jobs, job| job_views::schedules(jobs, job, &definition, detail))
+            .read(move |jobs, job| job_views::schedules(jobs, job, &definition, detail, reader))
             .await?;
         Ok(json(&schedules))
     }

@@ -361,14 +361,26 @@ fn apply_run_options(container: &mut Container, run: &RunToStart) {
     }
 
     let variables = container.env.get_or_insert_with(Vec::new);
-    for replacement in &spec.environments {
-        variables.retain(|variable| variable.name != replacement.name);
+    for variable in &spec.environments {
+        set_variable(variables, variable);
     }
-    variables.extend(spec.environments.iter().map(kube_variable));
 
     let resources = container.resources.get_or_insert_default();
     resources.requests = to_quantities(&spec.resources.requests);
     resources.limits = to_quantities(&spec.resources.limits);
+}
+
+/// Sets a variable in its position, because `$(NAME)` refers only to earlier variables.
+fn set_variable(variables: &mut Vec<KubeEnvVar>, variable: &EnvVar) {
+    let Some(own) = variables.iter_mut().rfind(|own| own.name == variable.name) else {
+        variables.push(kube_variable(variable));
+        return;
+    };
+
+    // The template may say more than a run can, such as that a Secret is optional.
+    if read_variable(own).as_ref() != Some(variable) {
+        *own = kube_variable(variable);
+    }
 }
 
 fn labels(run: &RunToStart) -> BTreeMap<String, String> {
@@ -624,7 +636,23 @@ mod tests {
             .iter()
             .filter_map(|v| v["name"].as_str())
             .collect();
-        assert_eq!(names, ["SECRET", "NODE", "PLAIN", "OTHER"]);
+        assert_eq!(names, ["PLAIN", "SECRET", "NODE", "OTHER"]);
+        assert_eq!(container["env"][0]["value"], "asked");
         assert_eq!(container["resources"], json!({"requests": {"cpu": "100m"}}));
+    }
+
+    #[test]
+    fn an_optional_secret_stays_optional() {
+        let mut object = cron_job();
+        let reference = json!({"secretKeyRef": {"name": "s", "key": "k", "optional": true}});
+        let variable = json!({"name": "OTHER", "valueFrom": reference});
+        let pod = &mut object["spec"]["jobTemplate"]["spec"]["template"]["spec"];
+        pod["containers"][0]["env"] = json!([variable]);
+        let template = read(object).unwrap().template;
+
+        let job = serde_json::to_value(start(Some(template))).unwrap();
+
+        let container = &job["spec"]["template"]["spec"]["containers"][0];
+        assert_eq!(container["env"][0], variable);
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, json};
 use slimfaas_tests::process::Scratch;
 use slimfaas_tests::wait::{eventually, wait_until};
@@ -794,18 +794,33 @@ fn a_page_that_waits_when_its_group_is_stopped_gets_the_button() -> Result<()> {
     let annotations = format!("{GROUP} {}", always("OnClick"));
     let gateway = start(&[function("web", "exec sleep 600", &annotations)])?;
     wait_for(&gateway, "why shop", "OnClick by its schedule")?;
-    ensure!(press(&gateway, "web", PRESS)?);
-    wait_for(&gateway, "status", "Starting")?;
 
-    let mut waiting = browse(&gateway, "GET", "web", "Sec-Fetch-Mode: navigate\r\n")?;
+    // A request waits for only a second before it gets the page of a start. On a busy machine the
+    // stop can come later, and such a round shows nothing.
+    for _ in 0..20 {
+        let page = stop_while_a_page_waits(&gateway)?;
+        if !page.contains("<main class=starting>") {
+            ensure!(page.contains("<button onclick="), "{page}");
+            return Ok(());
+        }
+    }
+    bail!("each request got the page of a start, although its group was stopped")
+}
+
+/// Starts `web` by its button, stops its group while a browser waits, and returns the response.
+fn stop_while_a_page_waits(gateway: &Gateway) -> Result<String> {
+    ensure!(press(gateway, "web", PRESS)?);
+    wait_for(gateway, "status", "Starting")?;
+
+    let mut waiting = browse(gateway, "GET", "web", "Sec-Fetch-Mode: navigate\r\n")?;
     wait_until("the request waits", LIMIT, || {
         Ok(gateway.metric("slimfaas_function_requests_waiting", &[])? == 1)
     })?;
-    run(&gateway, "sleep shop --no-wait")?;
+    run(gateway, "sleep shop --no-wait")?;
 
     let page = waiting.answer()?.text();
-    ensure!(page.contains("<button onclick="), "{page}");
-    Ok(())
+    wait_for(gateway, "why shop", "OnClick by its schedule")?;
+    Ok(page)
 }
 
 #[test]

@@ -213,6 +213,7 @@ fn rejects_conflicting_and_malformed_hosts() -> Result<()> {
             "shop.apps.example",
             "malformed",
         ),
+        ("GET shop.apps.example", "shop.apps.example", "no path"),
         ("GET /", "shop.apps.example\r\nHost: h", "more than one"),
         ("GET /", "shop.apps.example, h", "malformed"),
         ("GET /", "shop.apps.example:http", "malformed"),

@@ -22,6 +22,9 @@ const EVENTS_PATH: &str = "/events";
 const MALFORMED_HOST: Rejection =
     Rejection::BadRequest("the host is malformed: send a name or an address, and a port");
 
+const NO_PATH: Rejection =
+    Rejection::BadRequest("the request's target has no path: start it with a slash");
+
 /// The destination of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Route<'a> {
@@ -82,13 +85,18 @@ const ROOT_SEGMENTS: usize = 2;
 ///
 /// # Errors
 ///
-/// Rejects a missing or malformed host, and hosts that two servers could interpret differently.
+/// Rejects a missing or malformed host, hosts that two servers could interpret differently, and a
+/// target that is only a host.
 pub fn function_host(
     head: &request::Parts,
     rules: &HostRules,
 ) -> Result<Option<String>, Rejection> {
     let in_header = host_header(head)?;
     let in_target = match head.uri.authority() {
+        // Only `CONNECT` may have this form (RFC 9112 §3.2.3), but hyper accepts any method.
+        Some(_) if head.uri.path_and_query().is_none() && head.method != Method::CONNECT => {
+            return Err(NO_PATH);
+        }
         Some(authority) => Some(Host::parse(authority.as_str()).ok_or(MALFORMED_HOST)?),
         None => None,
     };

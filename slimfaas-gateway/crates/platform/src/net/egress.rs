@@ -4,11 +4,76 @@
 //! To prevent server-side request forgery (SSRF), these connections carry no identity, and go to
 //! the very address that was checked, so that DNS cannot change it in between.
 
+use std::collections::BTreeMap;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
+use slimfaas_model::net::address::Address;
+use tokio::sync::Semaphore;
+
 use super::{TcpStream, connect_anonymously, resolve};
+
+/// Concurrent DNS lookups of one namespace. A runtime has 512 blocking threads.
+const LOOKUPS_PER_NAMESPACE_MAX: usize = 32;
+
+/// Limits the DNS lookups of each namespace.
+///
+/// A lookup blocks a thread for as long as the name's server is silent, and the same threads read
+/// and write the body files of all namespaces.
+#[derive(Default)]
+pub struct LookupLimiter {
+    /// The permits of each namespace that has a running or waiting lookup.
+    permits: Mutex<BTreeMap<String, Weak<Semaphore>>>,
+}
+
+impl LookupLimiter {
+    /// Resolves a server that `namespace` has chosen, after waiting for one of its permits.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the DNS lookup fails.
+    pub async fn resolve(&self, namespace: &str, server: &Address) -> io::Result<Vec<SocketAddr>> {
+        match server.clone() {
+            Address::Socket(address) => Ok(vec![address]),
+            Address::Host(host, port) => {
+                let lookup = move || (&*host, port).to_socket_addrs();
+                let addresses = self.run(namespace, lookup).await??;
+                Ok(addresses.collect())
+            }
+        }
+    }
+
+    async fn run<T: Send + 'static>(
+        &self,
+        namespace: &str,
+        lookup: impl FnOnce() -> T + Send + 'static,
+    ) -> io::Result<T> {
+        let permits = self.permits_of(namespace);
+        let permit = permits.acquire_owned().await.map_err(io::Error::other)?;
+
+        // The thread holds the permit, since a timeout of the caller does not end the lookup.
+        let task = tokio::task::spawn_blocking(move || {
+            let _permit = permit;
+            lookup()
+        });
+        task.await.map_err(io::Error::other)
+    }
+
+    fn permits_of(&self, namespace: &str) -> Arc<Semaphore> {
+        let mut by_namespace = self.permits.lock();
+        if let Some(permits) = by_namespace.get(namespace).and_then(Weak::upgrade) {
+            return permits;
+        }
+
+        by_namespace.retain(|_, permits| permits.strong_count() > 0);
+        let permits = Arc::new(Semaphore::new(LOOKUPS_PER_NAMESPACE_MAX));
+        by_namespace.insert(namespace.to_owned(), Arc::downgrade(&permits));
+        permits
+    }
+}
 
 /// The decision on one address of a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,8 +100,7 @@ pub enum EgressError {
     Io(#[from] io::Error),
 }
 
-/// Connects to the first address of `host_and_port` that `check` allows and that accepts within
-/// `attempt_timeout`.
+/// Resolves `host_and_port`, and connects like [`connect_to_any`].
 ///
 /// # Errors
 ///
@@ -46,8 +110,23 @@ pub async fn connect<F: Future<Output = AddressVerdict>>(
     attempt_timeout: Duration,
     check: impl Fn(SocketAddr) -> F,
 ) -> Result<TcpStream, EgressError> {
+    let addresses = resolve(host_and_port).await?;
+    connect_to_any(addresses, attempt_timeout, check).await
+}
+
+/// Connects to the first of `addresses` that `check` allows and that accepts within
+/// `attempt_timeout`.
+///
+/// # Errors
+///
+/// Fails if an address is denied, or no allowed one accepts.
+pub async fn connect_to_any<F: Future<Output = AddressVerdict>>(
+    addresses: Vec<SocketAddr>,
+    attempt_timeout: Duration,
+    check: impl Fn(SocketAddr) -> F,
+) -> Result<TcpStream, EgressError> {
     let mut failure = EgressError::NoAddress;
-    for mut address in resolve(host_and_port).await? {
+    for mut address in addresses {
         address.set_ip(address.ip().to_canonical());
         match check(address).await {
             AddressVerdict::Allow => {}
@@ -64,4 +143,41 @@ pub async fn connect<F: Future<Output = AddressVerdict>>(
         failure = EgressError::Io(error);
     }
     Err(failure)
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::timeout;
+
+    use super::*;
+
+    #[test]
+    fn abandoned_lookups_of_one_namespace_leave_threads_for_others() {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_time()
+            .max_blocking_threads(LOOKUPS_PER_NAMESPACE_MAX + 1)
+            .build()
+            .unwrap();
+
+        runtime.block_on(async {
+            let limiter = LookupLimiter::default();
+            let patience = Duration::from_secs(30);
+
+            // Each lookup hangs until its sender is dropped.
+            let mut senders = Vec::new();
+            for _ in 0..2 * LOOKUPS_PER_NAMESPACE_MAX {
+                let (sender, receiver) = std::sync::mpsc::channel::<()>();
+                senders.push(sender);
+                let hanging = limiter.run("evil", move || receiver.recv());
+                assert!(timeout(Duration::ZERO, hanging).await.is_err());
+            }
+
+            let of_other = timeout(patience, limiter.run("shop", || 7)).await;
+            assert_eq!(of_other.unwrap().unwrap(), 7);
+
+            drop(senders);
+            let of_same = timeout(patience, limiter.run("evil", || 8)).await;
+            assert_eq!(of_same.unwrap().unwrap(), 8);
+        });
+    }
 }

@@ -254,7 +254,8 @@ async fn send_callback(
         return Delivered::Failed(CallbackDenied::Address.to_string());
     }
 
-    let sending = result_callback::send(gateway, &url, head, body.into_callback_body());
+    let body = body.into_callback_body();
+    let sending = result_callback::send(gateway, &source.id.namespace, &url, head, body);
     match tokio::time::timeout(timeout, sending).await {
         Ok(Ok(response)) => Delivered::Response(response),
         Ok(Err(error)) => Delivered::Failed(error.to_string()),

@@ -5,7 +5,7 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,7 +16,7 @@ use slimfaas_model::net::address::{Address, BaseUrl};
 use slimfaas_model::queue::delivery::{self, CompleteResponse};
 use slimfaas_model::spec::UpstreamProtocol;
 use slimfaas_platform::clock;
-use slimfaas_platform::net::egress::{self, AddressVerdict, EgressError};
+use slimfaas_platform::net::egress::{self, AddressVerdict, EgressError, LookupLimiter};
 use slimfaas_platform::net::upstream::UpstreamStream;
 use slimfaas_platform::net::{self, client};
 
@@ -30,6 +30,8 @@ use crate::wire::headers::CALLBACK;
 
 /// Timeout of connecting to one address of a name.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+static LOOKUPS: LazyLock<LookupLimiter> = LazyLock::new(LookupLimiter::default);
 
 thread_local! {
     static FAILURE_WARNINGS: SubjectWarnings = const { SubjectWarnings::new() };
@@ -64,15 +66,17 @@ impl From<EgressError> for CallbackError {
     }
 }
 
-/// Makes one attempt to send a callback to `url`, which is authorized. The caller sets the timeout.
+/// Makes one attempt to send a callback of `namespace` to `url`, which is authorized. The caller
+/// sets the timeout.
 pub(super) async fn send(
     gateway: &Gateway,
+    namespace: &str,
     url: &CallbackUrl,
     head: request::Parts,
     body: CallbackBody,
 ) -> Result<CompleteResponse, CallbackError> {
     let server = url.uri.authority();
-    let sent = round_trip(gateway, url, head, body).await;
+    let sent = round_trip(gateway, namespace, url, head, body).await;
 
     if let Err(error) = &sent
         && FAILURE_WARNINGS.with(|warnings| warnings.is_due("any server"))
@@ -85,6 +89,7 @@ pub(super) async fn send(
 /// Sends the callback over a new connection, and discards the response body up to a limit.
 async fn round_trip(
     gateway: &Gateway,
+    namespace: &str,
     url: &CallbackUrl,
     mut head: request::Parts,
     body: CallbackBody,
@@ -94,7 +99,7 @@ async fn round_trip(
     head.headers
         .insert(CALLBACK, HeaderValue::from_static("true"));
 
-    let stream = connect(gateway, origin).await?;
+    let stream = connect(gateway, namespace, origin).await?;
     let request = Request::from_parts(head, body);
     let protocol = UpstreamProtocol::Http1;
     let mut response = client::open(stream, protocol, client::BUFFER_BYTES, request).await?;
@@ -128,9 +133,15 @@ fn address_to<'u>(url: &'u CallbackUrl, head: &mut request::Parts) -> Option<&'u
 }
 
 /// Connects to the first allowed address of a server that accepts.
-async fn connect(gateway: &Gateway, origin: &BaseUrl) -> Result<UpstreamStream, CallbackError> {
-    let server = origin.address.to_string();
-    let stream = egress::connect(&server, CONNECT_TIMEOUT, |address| {
+async fn connect(
+    gateway: &Gateway,
+    namespace: &str,
+    origin: &BaseUrl,
+) -> Result<UpstreamStream, CallbackError> {
+    let resolved = LOOKUPS.resolve(namespace, &origin.address).await;
+    let addresses = resolved.map_err(CallbackError::Connect)?;
+
+    let stream = egress::connect_to_any(addresses, CONNECT_TIMEOUT, |address| {
         check_address(gateway, address)
     })
     .await?;

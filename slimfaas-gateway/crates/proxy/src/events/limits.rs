@@ -62,7 +62,7 @@ pub struct Events {
     memory_kib: u32,
     pub(super) backlogs: EventBacklogs,
     /// A permit for each file that is being parsed.
-    pub(super) parse_permits: Semaphore,
+    pub(super) parse_permits: Arc<Semaphore>,
     pub(super) limits: EventLimits,
 }
 
@@ -118,7 +118,7 @@ impl Events {
             spool,
             external,
             event_permits,
-            parse_permits: Semaphore::new(CONCURRENT_PARSES_MAX),
+            parse_permits: Arc::new(Semaphore::new(CONCURRENT_PARSES_MAX)),
             memory: Arc::new(Semaphore::new(memory_kib as usize)),
             memory_kib,
             backlogs: EventBacklogs::new(limits.deliveries),

@@ -9,7 +9,7 @@ use http::{HeaderMap, header};
 use super::cloud_event::{self, EventTypes, Mode};
 use super::limits::{Events, MEMORY_BODY_BYTES_MAX};
 use super::name::{self, NameError};
-use super::spool::{Payload, SpoolError};
+use super::spool::{self, Payload, SpoolError};
 use crate::budget::body::{Buffer, Purpose};
 use crate::client::request_body::{BodyLimits, Buffered, ClientBody, RequestBody};
 use crate::context::gateway::Gateway;
@@ -137,8 +137,7 @@ pub(super) async fn check_body(
         Payload::File(file) => file.open().map_err(SpoolError::Disk)?,
     };
 
-    let _permit = events.parse_permits.acquire().await;
-    let check = tokio::task::spawn_blocking(move || {
+    let check = spool::blocking(Arc::clone(&events.parse_permits), move || {
         cloud_event::read_structured(mode, io::BufReader::new(file))
     });
     check.await.expect("parsing an event does not panic")
@@ -162,5 +161,61 @@ impl From<SpoolError> for Rejection {
                 Self::StorageFull
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+    use std::time::Duration;
+
+    use slimfaas_config::Config;
+    use slimfaas_model::net::client::Payer;
+    use slimfaas_platform::metrics::Instruments;
+    use slimfaas_platform::resources::ProcessBudget;
+    use tokio::time::timeout;
+
+    use super::*;
+    use crate::budget::body::BodyMemory;
+
+    async fn empty_file(events: &Events) -> Payload {
+        let client = Ipv4Addr::new(10, 0, 0, 1).into();
+        let buffer = BodyMemory::new(1 << 20)
+            .buffer(Payer::new(None, client), Purpose::Event("e".into()))
+            .await
+            .expect("room");
+
+        let writer = events.spool.create_file(&buffer).await.expect("a file");
+        Payload::File(writer.finish())
+    }
+
+    #[test]
+    fn a_parse_keeps_its_permit_after_the_publisher_disconnects() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = Config {
+            store_directory: Some(dir.path().to_owned()),
+            ..Config::default()
+        };
+        let budget = ProcessBudget::new(1 << 30, Some(1 << 30));
+        let events = Events::open(&config, &budget, 0, &Instruments::default()).unwrap();
+        let permits = events.parse_permits.available_permits();
+
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_time()
+            .max_blocking_threads(1)
+            .build()
+            .unwrap();
+        runtime.block_on(async {
+            let payload = empty_file(&events).await;
+
+            // The parse cannot end while this task occupies the only thread.
+            let (sender, receiver) = std::sync::mpsc::channel::<()>();
+            let _occupying = tokio::task::spawn_blocking(move || receiver.recv());
+
+            let checking = check_body(&events, Mode::Structured, &payload);
+            assert!(timeout(Duration::ZERO, checking).await.is_err());
+            assert_eq!(events.parse_permits.available_permits(), permits - 1);
+            drop(sender);
+        });
     }
 }

@@ -148,7 +148,7 @@ fn default_file_bytes(dir: &Path) -> u64 {
 }
 
 /// Does work on a blocking thread, which holds a permit even if the caller gives up.
-async fn blocking<T: Send + 'static>(
+pub(super) async fn blocking<T: Send + 'static>(
     threads: Arc<Semaphore>,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<T> {

@@ -8,6 +8,10 @@ use crate::net::percent;
 
 const HIDDEN: &str = "(hidden)";
 
+/// The header in which the Kafka connector lists those headers of a record that get no HTTP header
+/// of their own, as `name=value,name`. Any entry may be a credential.
+pub const RECORD_HEADER_LIST: &str = "kafka-headers";
+
 /// Parts of the names of credentials. Hiding too much does little harm, since a replay sends the
 /// original values.
 const SECRET_PARTS: &[&str] = &[
@@ -120,7 +124,7 @@ fn is_secret_parameter(name: &str) -> bool {
 
 /// Returns the value of a header as text, without credentials. The name is in lower case.
 pub fn redact_header(name: &str, value: &[u8]) -> String {
-    if is_secret(name) {
+    if is_secret(name) || name == RECORD_HEADER_LIST {
         return HIDDEN.to_owned();
     }
 
@@ -156,4 +160,15 @@ pub fn redact_query(target: &str) -> String {
         _ => pair.to_owned(),
     });
     format!("{path}?{}", pairs.collect::<Vec<_>>().join("&"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hides_the_listed_headers_of_a_record() {
+        assert_eq!(redact_header("kafka-headers", b"api%20key=1"), HIDDEN);
+        assert_eq!(redact_header("kafka-header-region", b"eu"), "eu");
+    }
 }

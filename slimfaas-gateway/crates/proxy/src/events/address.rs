@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use http::{HeaderMap, request};
+use http::{HeaderMap, HeaderValue, request};
 use slimfaas_model::access::caller::Caller;
 use slimfaas_model::access::credentials;
 
@@ -78,7 +78,11 @@ impl EventAddress {
 pub(super) fn remove_credentials(head: &mut request::Parts) {
     let mut shared = HeaderMap::new();
     for (name, value) in &head.headers {
-        if is_shared(name.as_str()) {
+        if name.as_str() == credentials::RECORD_HEADER_LIST {
+            if let Some(entries) = shared_entries(value) {
+                shared.append(name, entries);
+            }
+        } else if is_shared(name.as_str()) {
             shared.append(name, value.clone());
         }
     }
@@ -98,6 +102,22 @@ fn is_shared(header: &str) -> bool {
 
     let mut prefixes = SHARED_PREFIXES.iter();
     SHARED_HEADERS.contains(&header) || prefixes.any(|prefix| header.starts_with(prefix))
+}
+
+/// Returns a list of a record's headers without the credentials, or `None` if nothing remains.
+fn shared_entries(list: &HeaderValue) -> Option<HeaderValue> {
+    let mut shared = Vec::new();
+    for entry in list.to_str().ok()?.split(',') {
+        let name = entry.split('=').next().unwrap_or_default();
+        if !credentials::identifies_caller(&name.to_ascii_lowercase()) {
+            shared.push(entry);
+        }
+    }
+
+    if shared.is_empty() {
+        return None;
+    }
+    HeaderValue::from_str(&shared.join(",")).ok()
 }
 
 #[cfg(test)]
@@ -139,6 +159,24 @@ mod tests {
         ] {
             let address = EventAddress::resolve(&tenancy, publisher, *home, published);
             assert_eq!((&*address.namespace, &*address.subscription), expected);
+        }
+    }
+
+    #[test]
+    fn the_listed_headers_of_a_record_cross_without_credentials() {
+        for (list, expected) in [
+            ("caf%E9=token,null", Some("caf%E9=token,null")),
+            ("a=1,Authorization=secret,b=", Some("a=1,b=")),
+            ("api%20key=secret", None),
+        ] {
+            let (mut head, ()) = http::Request::new(()).into_parts();
+            head.headers
+                .insert("kafka-headers", HeaderValue::from_static(list));
+
+            remove_credentials(&mut head);
+
+            let kept = head.headers.get("kafka-headers");
+            assert_eq!(kept.map(|value| value.to_str().unwrap()), expected);
         }
     }
 

@@ -112,6 +112,22 @@ fn only_the_gateways_namespace_and_monitors_reach_the_kafka_connector() -> Resul
 }
 
 #[test]
+fn the_kafka_connector_selects_no_broker_of_its_namespace() -> Result<()> {
+    let Some(renderer) = renderer("the_kafka_connector_selects_no_broker") else {
+        return Ok(());
+    };
+    let all = objects(&renderer.chart("slimfaas", &["kafka.enabled=true"])?)?;
+    let service = &find(&all, "Service/slimfaas/slimfaas-kafka")?["spec"];
+    let connector = &find(&all, "Deployment/slimfaas/slimfaas-kafka")?["spec"];
+
+    // A broker may have the label `app.kubernetes.io/component: kafka` too.
+    let by_name = json!({"app.kubernetes.io/name": "slimfaas-kafka"});
+    assert_eq!(service["selector"], by_name);
+    assert_eq!(connector["selector"]["matchLabels"], by_name);
+    Ok(())
+}
+
+#[test]
 fn a_store_is_persistent_or_absent_and_all_gateways_may_share_a_node() -> Result<()> {
     if renderer("a_store_is_persistent_or_absent").is_none() {
         return Ok(());

@@ -7,7 +7,7 @@ spec:
   # More replicas share the partitions.
   replicas: {{ .Values.kafka.replicas }}
   selector:
-    matchLabels: {app.kubernetes.io/component: kafka}
+    matchLabels: {app.kubernetes.io/name: slimfaas-kafka}
   template:
     metadata:
       # The name keeps the connector out of its namespace's group.
@@ -58,7 +58,7 @@ kind: Service
 metadata:
   {{- include "slimfaas.kafkaMetadata" . | nindent 2 }}
 spec:
-  selector: {app.kubernetes.io/component: kafka}
+  selector: {app.kubernetes.io/name: slimfaas-kafka}
   ports:
     - {name: metrics, port: 9090, targetPort: metrics}
 {{- $namespaces := list .Release.Namespace }}

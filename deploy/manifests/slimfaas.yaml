@@ -821,25 +821,23 @@ spec:
       - apiGroups: [""]
         apiVersions: [v1]
         resources: [namespaces]
-        operations: [UPDATE]
+        operations: [CREATE, UPDATE]
   variables:
-    - name: versions
-      expression: "[oldObject, object]"
     - name: isOwn
       expression: request.name == 'slimfaas'
     - name: isServedForFunctions
       expression: >-
-        variables.isOwn || variables.versions.all(version, version.metadata.?labels[?'slimfaas.io/served-by'].orValue('') == 'default')
+        variables.isOwn || object.metadata.?labels[?'slimfaas.io/served-by'].orValue('') == 'default'
     - name: beginsDryRun
       expression: >-
-        oldObject.metadata.?annotations[?'SlimFaas/DryRun'].orValue('false').trim().lowerAscii() == 'false'
+        (oldObject == null || oldObject.metadata.?annotations[?'SlimFaas/DryRun'].orValue('false').trim().lowerAscii() == 'false')
         && object.metadata.?annotations[?'SlimFaas/DryRun'].orValue('false').trim().lowerAscii() != 'false'
   validations:
     - expression: "!(variables.beginsDryRun && variables.isServedForFunctions)"
       reason: Forbidden
       messageExpression: >-
         'this namespace is served for its functions and jobs, and a dry run would start none of them. Try it in another namespace'
-        + (variables.isOwn ? '' : '. If it has none, first run `kubectl label namespace ' + request.name + ' slimfaas.io/served-by-`')
+        + (variables.isOwn ? '' : '. If it has none, leave out the label, or first run `kubectl label namespace ' + request.name + ' slimfaas.io/served-by-`')
 ---
 # Source: slimfaas/templates/namespace-admission.yaml
 apiVersion: admissionregistration.k8s.io/v1

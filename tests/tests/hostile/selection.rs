@@ -135,7 +135,6 @@ fn refusal(plane: &ControlPlane, namespace: &str, metadata: &Value) -> Option<St
 #[test]
 fn no_dry_run_begins_in_a_namespace_that_is_served_for_its_functions() -> Result<()> {
     let plane = ControlPlane::start()?;
-    plane.install(&[])?;
     plane.create(&group("group"))?;
     for (name, labels, annotations) in [
         ("functions", json!({SERVED_BY: "default"}), json!({})),
@@ -150,6 +149,8 @@ fn no_dry_run_begins_in_a_namespace_that_is_served_for_its_functions() -> Result
         let metadata = json!({"name": name, "labels": labels, "annotations": annotations});
         plane.create(&json!({"apiVersion": "v1", "kind": "Namespace", "metadata": metadata}))?;
     }
+    // Only now, since the policy would refuse the namespace `dry`.
+    plane.install(&[])?;
     let with_mode = |value: &str| json!({"annotations": {GROUP: "app", DRY_RUN: value}});
 
     let remedy = "kubectl label namespace functions slimfaas.io/served-by-";
@@ -170,5 +171,18 @@ fn no_dry_run_begins_in_a_namespace_that_is_served_for_its_functions() -> Result
         let error = refusal(&plane, name, &with_mode(value));
         assert_eq!(error.is_some(), is_refused, "{name}, {value}: {error:?}");
     }
+
+    // Both settings can arrive at once, in an update or in a new Namespace.
+    let mut both = with_mode("true");
+    both["labels"] = json!({SERVED_BY: "default"});
+    assert!(refusal(&plane, "plain", &both).is_some());
+
+    both["name"] = json!("new");
+    let mut namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": both});
+    let error = plane.create(&namespace).expect_err("both settings");
+    ensure!(error.to_string().contains("leave out the label"), "{error}");
+
+    namespace["metadata"]["labels"] = json!({});
+    plane.create(&namespace)?;
     Ok(())
 }

@@ -319,17 +319,30 @@ fn an_older_session_on_the_nodes_network_counts_by_the_pods_ports() {
     with_fixture("older_on_the_nodes_network", |fixture| {
         let node = CountingNode::new(fixture)?;
         let mut session = Conversation::new(&node, "shop/orders", "tools/psql")?;
+        let mut undeclared = Conversation::new(&node, "shop/orders", "tools/psql")?;
         let mut other = Conversation::new(&node, "bank/db", "tools/psql")?;
         node.put_pod("shop/orders", |pod| {
+            pod["metadata"]["labels"] = json!({"app": "orders"});
             pod["spec"]["hostNetwork"] = true.into();
             pod["spec"]["containers"][0]["ports"] = json!([{"containerPort": 5432}]);
         })?;
         session.open_from("127.0.0.8", 5432)?;
+        undeclared.open_from("127.0.0.9", 5433)?;
         other.open_from("127.0.0.8", 6379)?;
 
         let _agent = node.setup.start_agent_with(&[])?;
 
-        node.wait_report("only its own session is use", |report| report.open == 1)
+        node.wait_report("only its own session is use", |report| report.open == 1)?;
+
+        let service = json!({
+            "metadata": {"uid": "service", "name": "orders", "namespace": "shop"},
+            "spec": {
+                "selector": {"app": "orders"}, "clusterIPs": ["127.0.0.3"],
+                "ports": [{"port": 5433}],
+            },
+        });
+        node.setup.api.add_object("services", service);
+        node.wait_report("the Service's port counts too", |report| report.open == 2)
     });
 }
 

@@ -44,6 +44,8 @@ pub(crate) enum ConnectionAge {
 #[derive(Default)]
 struct PodSearch {
     namespace: Arc<str>,
+    /// The ports that are searched, if the pod is on the node's network.
+    host_ports: Vec<u16>,
     /// The last reading, which is empty unless it has an older connection; `None` until a reading
     /// has succeeded, and while the pod [`Self::overflows`].
     found: Option<ConnectionTable>,
@@ -85,13 +87,18 @@ impl OlderConnections {
             .filter(|(pod, _)| pod.ip.is_some() || !host_ports(pod).is_empty())
             .map(|(pod, cgroup)| (cgroup.id, (pod, cgroup)))
             .collect();
-        self.pods.retain(|cgroup, _| pods.contains_key(cgroup));
+        // A further port may have older connections too, so the search then starts again.
+        self.pods.retain(|cgroup, search| {
+            let found = pods.get(cgroup);
+            found.is_some_and(|(pod, _)| search.host_ports == host_ports(pod))
+        });
 
         let mut readings = Vec::new();
         for id in self.due(pods.keys().copied(), now) {
             let (pod, cgroup) = pods[&id];
             let search = self.pods.entry(id).or_default();
             search.namespace = Arc::clone(&pod.owner.namespace);
+            search.host_ports = host_ports(pod).to_vec();
             search.read_at = now;
             readings.push(TableReading {
                 cgroup: id,

@@ -496,6 +496,24 @@ mod tests {
     }
 
     #[test]
+    fn a_pod_on_the_nodes_network_has_the_ports_of_its_annotation_and_its_services() {
+        let mut object = loki();
+        object["metadata"]["annotations"]["SlimFaas/Port"] = json!("7000");
+        object["spec"]["hostNetwork"] = json!(true);
+        object["spec"]["containers"] = json!([{"name": "main", "ports": [{"containerPort": 80}]}]);
+        let object = decoded(&object);
+
+        for (app, expected) in [
+            ("other", vec![80, 7000]),
+            ("loki", vec![80, HTTP, 7000, 9095]),
+        ] {
+            let pod = PlanEvent::Pod(WatchedPod::of(&object, "node").unwrap());
+            let access = access_after([pod, service_event(&service(app, app, "10.96.0.1"))]);
+            assert_eq!(access.host_ports, expected, "{app}");
+        }
+    }
+
+    #[test]
     fn a_service_does_not_bring_back_a_deleted_pod() {
         let mut plans = NodePlans::default();
         plans.apply(pod_event());

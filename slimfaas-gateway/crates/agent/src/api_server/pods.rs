@@ -125,7 +125,7 @@ pub(crate) struct PodAccess {
     pub(crate) is_debugged: bool,
     /// Ports that every caller may connect to.
     pub(crate) open_ports: Vec<u16>,
-    /// The declared ports of a pod on the node's network.
+    /// The known ports of a pod on the node's network, in order.
     pub(crate) host_ports: Vec<u16>,
     /// Ports that serve metrics.
     pub(crate) scrape_ports: Vec<u16>,
@@ -188,9 +188,9 @@ impl PodAccess {
             pid_namespace: local.pid_namespace,
             is_debugged: local.is_debugged,
             open_ports: open_ports.collect(),
-            host_ports: host_ports(&local.traits),
             scrape_ports: local.scrape_ports.clone(),
-            // The call ports depend on the Services, so `PlannedPod::replan` sets them.
+            // These ports depend on the Services, so `PlannedPod::replan` sets them.
+            host_ports: Vec::new(),
             call_ports: Vec::new(),
             exceeded: Vec::new(),
         };
@@ -453,6 +453,7 @@ impl PlannedPod {
 
         if let Some(access) = &mut self.pod.access {
             access.call_ports = Vec::from_iter(call_port);
+            access.host_ports = host_ports(&self.traits, &selecting);
         }
         if let Some(freezable) = &mut self.pod.freezable {
             freezable.conflict = plan.freeze_conflict();
@@ -585,11 +586,22 @@ fn is_debugged(object: &PodObject) -> bool {
         .any(|state| state.running.is_some())
 }
 
-fn host_ports(traits: &PodTraits) -> Vec<u16> {
+/// Returns the ports that a pod on the node's network or its Services name. A server need not
+/// declare its ports, and nothing else tells its sockets from those of other programs.
+fn host_ports(traits: &PodTraits, selecting: &[BoundService<'_>]) -> Vec<u16> {
     if !traits.uses_host_network {
         return Vec::new();
     }
-    traits.ports.all.iter().map(|port| port.number).collect()
+
+    let ports = &traits.ports;
+    let mut numbers: BTreeSet<u16> = ports.all.iter().map(|port| port.number).collect();
+    if let Some(annotated) = &ports.annotated {
+        numbers.extend(ports.lookup(annotated));
+    }
+    for port in selecting.iter().flat_map(|bound| &bound.service.ports) {
+        numbers.extend(ports.target_of(port));
+    }
+    numbers.into_iter().collect()
 }
 
 /// Returns at most one port more than the limit, which shows that the limit is exceeded.

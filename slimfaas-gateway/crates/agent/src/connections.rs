@@ -361,6 +361,7 @@ impl PodCallers {
         let addresses = recent
             .clone()
             .filter_map(|user| user.unidentified_address())
+            .filter(|address| !is_listed_as_relayed(pod, *address))
             .take(ADDRESSES_MAX)
             .collect();
         let mut other_callers: Vec<_> = distinct(recent.map(|user| user.name()))
@@ -402,6 +403,16 @@ impl PodCallers {
             ..PodConnections::default()
         }
     }
+}
+
+/// Returns whether `SlimFaas/RelayedCallers` lists an address. Gateways need only the others, which
+/// could not wake the pod, so listed ones must not take their room in a report.
+fn is_listed_as_relayed(pod: &NodePod, address: IpAddr) -> bool {
+    let Some(access) = &pod.access else {
+        return false;
+    };
+    let mut networks = access.relayed_networks.iter();
+    networks.any(|network| network.contains(address))
 }
 
 /// Returns the use by each workload among `users`, and by the latest of the others. A dry run only
@@ -575,7 +586,9 @@ mod tests {
         });
         let mut pod = NodePod::of(&decoded(&object), "n").unwrap();
         pod.group = member("shop", "db").member.map(|member| member.group);
-        pod.access.as_mut().unwrap().run_mode = run_mode;
+        let access = pod.access.as_mut().unwrap();
+        access.run_mode = run_mode;
+        access.relayed_networks = vec!["203.0.113.0/24".parse().unwrap()];
 
         let now = Duration::from_millis(NOW_MS);
         let workloads: BTreeMap<_, _> = workloads.iter().cloned().collect();
@@ -621,6 +634,19 @@ mod tests {
 
         let expected = [19, 18, 17, 16].map(|number| IpAddr::from([192, 0, 2, number]));
         assert_eq!(report.addresses, expected);
+    }
+
+    #[test]
+    fn relayed_clients_hide_no_address_that_could_not_wake_the_pod() {
+        let unlisted = IpAddr::from([192, 0, 2, 1]);
+        let listed = |number: u8| CallerKey::Address([203, 0, 113, number].into());
+        let mut all = vec![(CallerKey::Address(unlisted), counts(0, 1))];
+        all.extend((1..=20).map(|number| (listed(number), counts(1, 300))));
+
+        let report = observe(&mut PodCallers::default(), &all, &[]);
+
+        assert_eq!(report.addresses, [unlisted]);
+        assert_eq!(report.open, 20);
     }
 
     #[test]

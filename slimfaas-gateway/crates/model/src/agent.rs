@@ -72,7 +72,8 @@ pub struct PodConnections {
     /// Further callers of the last minute, which [`Self::callers`] leaves out.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub other_callers: Vec<String>,
-    /// The latest addresses behind an [`UNIDENTIFIED_CALLER`] of the last minute.
+    /// The latest addresses behind an [`UNIDENTIFIED_CALLER`] of the last minute, without those
+    /// that `SlimFaas/RelayedCallers` lists.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<IpAddr>,
     /// The oldest use that is open, or else the latest one.

@@ -450,6 +450,20 @@ mod tests {
         assert_eq!(left.access, None);
     }
 
+    #[test]
+    fn a_pod_gets_the_relayed_networks_of_its_namespace() {
+        let object = json!({"metadata": {
+            "uid": "namespace", "name": "demo",
+            "annotations": {"SlimFaas/RelayedCallers": "edge/*, 192.0.2.0/24"},
+        }});
+        let namespace = PlanEvent::Namespace(Box::new(decoded(&object)));
+
+        let networks = access_after([pod_event(), namespace]).relayed_networks;
+
+        assert_eq!(networks.len(), 1);
+        assert!(networks[0].contains([192, 0, 2, 1].into()));
+    }
+
     /// The gateway has the other half of this test.
     #[test]
     fn agent_and_gateway_choose_the_same_port() {

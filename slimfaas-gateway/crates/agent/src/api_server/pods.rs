@@ -110,6 +110,8 @@ pub(crate) struct PodAccess {
     pub(crate) passive: Vec<CallerSelector>,
     /// Networks of unidentified clients whose connections do not keep the function awake.
     pub(crate) passive_networks: Vec<IpNetwork>,
+    /// Networks of unidentified clients that `SlimFaas/RelayedCallers` lists.
+    pub(crate) relayed_networks: Vec<IpNetwork>,
     /// Requests that do not keep the function awake.
     pub(crate) monitors: MonitorRules,
     /// In a dry run, gateways need the use by each caller.
@@ -172,6 +174,10 @@ impl PodAccess {
             .open_ports
             .iter()
             .filter_map(|name_or_number| local.traits.ports.lookup(name_or_number));
+        let relayed_networks = match function.relayed_callers.limit() {
+            Some(list) => list.networks.clone(),
+            None => Vec::new(),
+        };
 
         let mut access = Self {
             is_guarded: function.is_guarded(),
@@ -181,6 +187,7 @@ impl PodAccess {
             allowed: resolve_callers(&function.allowed_callers, namespace),
             passive: resolve_callers(&function.passive_callers, namespace),
             passive_networks: function.passive_networks.clone(),
+            relayed_networks,
             monitors: function.web.monitors.clone(),
             run_mode: function.run_mode,
             probe_timeout: local.probe_timeout,

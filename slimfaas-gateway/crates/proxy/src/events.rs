@@ -2,7 +2,7 @@
 //! queue.
 //!
 //! - `publish` serves the publisher's request, within the `limits` that all events share and the
-//!   `backlog` of each subscriber;
+//!   `backlog` of each replica;
 //! - `receive` reads the event's `name` and body, validates a `cloud_event`, and writes a large
 //!   body to the `spool`;
 //! - `subscribers` finds the targets at its `address`, and `delivery` sends it to one of them;

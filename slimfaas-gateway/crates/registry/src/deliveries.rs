@@ -1,7 +1,7 @@
 //! Limits concurrent event deliveries per replica, so that a replica that hangs delays only its own
-//! deliveries, and notices that it hangs.
+//! deliveries.
 
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use tokio::sync::futures::Notified;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit};
@@ -9,8 +9,8 @@ use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 /// Maximum concurrent event deliveries from this gateway to one replica.
 pub const CONCURRENCY_MAX: usize = 16;
 
-/// Maximum events that one subscriber may be behind on this gateway; publishers of further ones
-/// get 429. This bounds the deliveries that wait for a replica.
+/// Maximum events that one replica may be behind on this gateway. This bounds the deliveries that
+/// wait for it.
 pub const BACKLOG_MAX: usize = CONCURRENCY_MAX + 256;
 
 /// A semaphore with a FIFO queue for the event deliveries to one replica.
@@ -21,12 +21,6 @@ pub struct DeliveryLimiter {
     freed: Notify,
     /// Tasks that wait for `freed`; mostly none.
     awaiting: AtomicU32,
-    /// Unfinished deliveries of the events that cannot skip this replica.
-    backlog: AtomicU32,
-    /// Changes with each response to an event.
-    response_mark: AtomicU64,
-    /// The latest `response_mark` at which an attempt began that has timed out.
-    timeout_mark: AtomicU64,
 }
 
 impl Default for DeliveryLimiter {
@@ -35,9 +29,6 @@ impl Default for DeliveryLimiter {
             permits: Semaphore::new(CONCURRENCY_MAX),
             freed: Notify::new(),
             awaiting: AtomicU32::new(0),
-            backlog: AtomicU32::new(0),
-            response_mark: AtomicU64::new(1),
-            timeout_mark: AtomicU64::new(0),
         }
     }
 }
@@ -47,35 +38,6 @@ impl DeliveryLimiter {
     pub async fn acquire(&self) -> SemaphorePermit<'_> {
         let permit = self.permits.acquire().await;
         permit.expect("the semaphore is never closed")
-    }
-
-    /// Counts the delivery of an event that cannot skip this replica, including its retries.
-    pub fn enter_backlog(&self) -> WaitGuard<'_> {
-        WaitGuard::add(&self.backlog)
-    }
-
-    /// Returns the value that [`Self::record_timeout`] needs for an attempt that begins now.
-    pub fn response_mark(&self) -> u64 {
-        self.response_mark.load(Ordering::Relaxed)
-    }
-
-    /// Records that the replica has answered an event, with any status.
-    pub fn record_response(&self) {
-        self.response_mark.fetch_add(1, Ordering::Relaxed);
-    }
-
-    /// Records the timeout of an attempt that began at this [`Self::response_mark`].
-    pub fn record_timeout(&self, mark: u64) {
-        self.timeout_mark.fetch_max(mark, Ordering::Relaxed);
-    }
-
-    /// Returns whether the replica has answered no event since the start of an attempt that has
-    /// timed out. One that is slow, or hangs only for some events, still answers.
-    ///
-    /// A replica without a backlog never hangs, since no later attempt would show its recovery.
-    pub fn is_hanging(&self) -> bool {
-        let is_silent = self.timeout_mark.load(Ordering::Relaxed) == self.response_mark();
-        is_silent && self.backlog.load(Ordering::Relaxed) > 0
     }
 
     /// Notifies waiting deliveries that a slot of the replica was released.
@@ -135,36 +97,6 @@ mod tests {
         held.pop();
         let _permit = first.await;
         assert!(second.as_mut().now_or_never().is_none());
-    }
-
-    #[test]
-    fn a_replica_hangs_only_while_it_has_been_silent_for_a_whole_timeout() {
-        let deliveries = DeliveryLimiter::default();
-        let _unfinished = deliveries.enter_backlog();
-        assert!(!deliveries.is_hanging());
-
-        let before_response = deliveries.response_mark();
-        deliveries.record_response();
-        deliveries.record_timeout(before_response);
-        assert!(!deliveries.is_hanging());
-
-        deliveries.record_timeout(deliveries.response_mark());
-        deliveries.record_timeout(before_response);
-        assert!(deliveries.is_hanging());
-
-        deliveries.record_response();
-        assert!(!deliveries.is_hanging());
-    }
-
-    #[test]
-    fn a_replica_stops_hanging_when_no_delivery_is_left_to_show_its_recovery() {
-        let deliveries = DeliveryLimiter::default();
-        let unfinished = deliveries.enter_backlog();
-        deliveries.record_timeout(deliveries.response_mark());
-        assert!(deliveries.is_hanging());
-
-        drop(unfinished);
-        assert!(!deliveries.is_hanging());
     }
 
     #[tokio::test]

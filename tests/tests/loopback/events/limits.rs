@@ -195,6 +195,33 @@ fn limits_deliveries_per_replica() -> Result<()> {
     Ok(())
 }
 
+/// Subscribers are asked in the order of their names, so `a` has taken each event that `f` rejects.
+#[test]
+fn a_rejected_event_leaves_the_backlogs_that_it_has_entered() -> Result<()> {
+    let (blocked, _latch) = Backend::blocked()?;
+    let healthy = Backend::start(|_| ok("done"))?;
+    let policy = json!({"HttpTimeout": 3600, "TimeoutRetries": []});
+    let both = annotations("reload,own", &policy);
+    let gateway = gateway(blocked.address, &subscriber())
+        .function("a", format!("http://{}", healthy.address), &both)
+        .start()?;
+    for _ in 0..PUBLISHER_SHARE {
+        assert_eq!(publish_async(&gateway, b"x")?, 202);
+    }
+    eventually("the healthy subscriber has caught up", LIMIT, || {
+        Ok((counted(&gateway, "delivered")? == PUBLISHER_SHARE).then_some(()))
+    })?;
+
+    for _ in 0..PUBLISHER_SHARE {
+        assert_eq!(publish_async(&gateway, b"x")?, 429);
+    }
+
+    let accepted = publish(&gateway, "/publish-event/own", "", b"x")?;
+    assert_eq!(accepted.status, 204);
+    assert_eq!(healthy.requests().len() as u64, PUBLISHER_SHARE + 1);
+    Ok(())
+}
+
 #[test]
 fn events_skip_a_hanging_subscriber_whose_backlog_is_full() -> Result<()> {
     let (hanging, _latch) = Backend::blocked()?;

@@ -1,10 +1,9 @@
-//! Tracks the undelivered broadcast events of each subscriber. An event is admitted only if all its
-//! subscribers have room, so that none is dropped later for lack of it. A subscriber that hangs
+//! Tracks the undelivered broadcast events of each replica. An event is admitted only if all its
+//! replicas have room or hang, so that none is dropped later for lack of it. A replica that is behind
 //! leaves the shared budgets to other events, and its largest publisher leaves room for the others,
-//! both in its backlog and among the concurrent deliveries to each replica.
+//! both in its backlog and among its concurrent deliveries.
 //!
-//! A replica that hangs would keep its subscriber's backlog full, and so stop all others. Further
-//! events then enter a second backlog, [`BacklogOwner::Overflow`], and skip that replica.
+//! An external address counts as a replica, and so does a function that is not serving.
 
 use std::cell::Cell;
 use std::collections::HashMap;
@@ -13,21 +12,17 @@ use std::ops::{Add, Sub};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use parking_lot::Mutex;
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::net::client::{Payer, Tenant};
 use slimfaas_model::share::{Share, Tally};
+use slimfaas_platform::clock::Instant;
 use slimfaas_platform::shared_permits::{PermitHolder, SharedPermits};
 use slimfaas_registry::deliveries::{BACKLOG_MAX, CONCURRENCY_MAX};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::Semaphore;
 
 use crate::context::warnings::SubjectWarnings;
 use crate::rejection::Rejection;
-
-/// The rejection of an event for which a subscriber has no room.
-pub(super) const BACKLOG_FULL: Rejection = Rejection::EventsFull {
-    limit: "backlog of a subscriber",
-};
 
 /// Maximum concurrent deliveries of one publisher to one replica.
 const PUBLISHER_CONCURRENCY_MAX: usize = CONCURRENCY_MAX - 2;
@@ -40,12 +35,12 @@ pub(super) struct EventUsage {
 }
 
 impl EventUsage {
-    /// Returns whether a subscriber with this backlog can receive another event at once.
-    pub(super) fn keeps_up(self) -> bool {
+    /// Returns whether a replica with this backlog can receive another event at once.
+    fn keeps_up(self) -> bool {
         self.events < CONCURRENCY_MAX
     }
 
-    /// Returns whether a subscriber with this backlog has room for another event. One that is
+    /// Returns whether a replica with this backlog has room for another event. One that is
     /// behind may hold no more of the shared budgets than is `free`.
     fn has_room(self, free: Self) -> bool {
         let is_within_share = self.events <= free.events && self.kib <= free.kib;
@@ -97,26 +92,39 @@ fn room(free: usize, held: usize) -> usize {
     usize::try_from(share.free()).unwrap_or(free)
 }
 
-/// The subscriber that a backlog belongs to.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, strum::Display)]
-pub(super) enum BacklogOwner {
+/// A subscriber of broadcasts.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, strum::Display)]
+pub(super) enum SubscriberId {
     #[strum(to_string = "{0}")]
     Function(FunctionId),
     /// The origin of an external address.
     #[strum(to_string = "{0}")]
     External(Arc<str>),
-    /// The replicas of a subscriber that do not hang, while its own backlog is full.
-    #[strum(to_string = "{0}")]
-    Overflow(Box<BacklogOwner>),
 }
 
+/// A subscriber, and the id of its endpoint unless it is not serving.
+type BacklogKey = (SubscriberId, Option<u64>);
+
+/// The reason why a backlog takes no further event.
+#[derive(Debug, PartialEq)]
+pub(super) enum BacklogFull {
+    Behind,
+    Hanging,
+}
+
+/// The undelivered events of one replica. An event counts in full for each replica, since any of
+/// them keeps it in memory.
 #[derive(Default)]
 struct Backlog {
     usage: EventUsage,
     /// The parts of `usage`.
     by_publisher: Tally<Payer, EventUsage>,
-    /// The permits of each publisher in `by_publisher`, by the id of the endpoint.
-    permits: HashMap<Payer, HashMap<u64, Arc<Semaphore>>>,
+    /// The permits of each publisher in `by_publisher`.
+    permits: HashMap<Payer, Arc<Semaphore>>,
+    last_response: Option<Instant>,
+    /// The replica has answered no event since the start of an attempt that has timed out. An empty
+    /// backlog is removed, which ends this, since no attempt is left to show a recovery.
+    is_hanging: bool,
     /// A warning has said that it is full. Another one follows only after it was empty.
     is_reported: bool,
 }
@@ -132,7 +140,7 @@ impl Backlog {
             return true;
         }
 
-        // The largest publisher may have used up the subscriber's share of the budgets alone.
+        // The largest publisher may have used up the replica's share of the budgets alone.
         let parts = self.by_publisher.iter().map(|(_, part)| part);
         let largest = parts.max_by_key(|part| (part.kib, part.events));
         own.keeps_up() && (self.usage - largest.unwrap_or_default()).has_room(free)
@@ -152,13 +160,14 @@ impl Backlog {
     }
 }
 
-/// The backlogs of all subscribers. An event counts in full for each, since any of them keeps it in
-/// memory.
+/// The backlogs of all replicas.
 #[derive(Clone)]
 pub(super) struct EventBacklogs(Arc<Mutex<AllBacklogs>>);
 
 struct AllBacklogs {
-    by_subscriber: HashMap<BacklogOwner, Backlog>,
+    by_replica: HashMap<BacklogKey, Backlog>,
+    /// The number of events that some replica of each subscriber has yet to finish.
+    by_subscriber: Tally<SubscriberId, usize>,
     /// Here an event counts once. A publisher has one share for all the namespaces that it calls.
     by_publisher: Tally<IpAddr, EventUsage>,
     by_tenant: Tally<Option<Tenant>, EventUsage>,
@@ -175,7 +184,8 @@ impl EventBacklogs {
     /// Creates empty backlogs, whose events may have `attempts_max` attempts in flight together.
     pub(super) fn new(attempts_max: usize) -> Self {
         Self(Arc::new(Mutex::new(AllBacklogs {
-            by_subscriber: HashMap::new(),
+            by_replica: HashMap::new(),
+            by_subscriber: Tally::default(),
             by_publisher: Tally::default(),
             by_tenant: Tally::default(),
             attempts: HashMap::new(),
@@ -183,44 +193,19 @@ impl EventBacklogs {
         })))
     }
 
-    pub(super) fn of(&self, function: &FunctionId) -> EventUsage {
-        self.usage(&BacklogOwner::Function(function.clone()))
+    /// Returns the number of events that are in delivery to a function.
+    pub(super) fn events_of(&self, function: &FunctionId) -> usize {
+        let subscriber = SubscriberId::Function(function.clone());
+        self.0.lock().by_subscriber.held(&subscriber)
     }
 
-    pub(super) fn usage(&self, owner: &BacklogOwner) -> EventUsage {
-        let all = self.0.lock();
-        all.by_subscriber
-            .get(owner)
-            .map(|backlog| backlog.usage)
-            .unwrap_or_default()
-    }
-
-    /// Returns whether [`Self::admit`] would find room in the backlog of `owner`.
-    pub(super) fn has_room(
-        &self,
-        owner: &BacklogOwner,
-        publisher: Payer,
-        free: EventUsage,
-    ) -> bool {
-        let all = self.0.lock();
-        let free = free.room_of(all.by_tenant.held(&publisher.tenant));
-        let backlog = all.by_subscriber.get(owner);
-        backlog.is_none_or(|backlog| backlog.has_room(publisher, free))
-    }
-
-    /// Adds an event of `kib` to the backlogs of all `subscribers`, and returns each with its entry.
-    /// Adds nothing if one of them has no room, or the publisher or its namespace exceeds its share.
-    pub(super) fn admit<T>(
+    /// Counts an event of `kib`, unless the publisher or its namespace exceeds its share of `free`.
+    pub(super) fn admit(
         &self,
         publisher: Payer,
-        subscribers: Vec<(BacklogOwner, T)>,
         kib: usize,
         free: EventUsage,
-    ) -> Result<Vec<(T, PendingEvent)>, Rejection> {
-        if subscribers.is_empty() {
-            return Ok(Vec::new());
-        }
-
+    ) -> Result<Rc<CountedEvent>, Rejection> {
         let mut all = self.0.lock();
         let Payer { tenant, address } = publisher;
         let free = free.room_of(all.by_tenant.held(&tenant));
@@ -238,57 +223,28 @@ impl EventBacklogs {
             return Err(Rejection::EventsFull { limit });
         }
 
-        for (owner, _) in &subscribers {
-            let Some(backlog) = all.by_subscriber.get_mut(owner) else {
-                continue;
-            };
-            if backlog.has_room(publisher, free) {
-                continue;
-            }
-
-            if !std::mem::replace(&mut backlog.is_reported, true) {
-                tracing::warn!(
-                    subscriber = %owner,
-                    publisher = %address,
-                    events = backlog.usage.events,
-                    "subscriber is too far behind; rejecting events until it catches up"
-                );
-            }
-            return Err(BACKLOG_FULL);
-        }
-
         all.by_publisher.add(address, EventUsage::one(kib));
         all.by_tenant.add(tenant, EventUsage::one(kib));
         let permits = Arc::clone(&all.all_attempts);
         let attempts = all.attempts.entry(tenant);
-        let event = Rc::new(CountedEvent {
+        Ok(Rc::new(CountedEvent {
             attempts: Arc::clone(attempts.or_insert_with(|| Arc::new(permits.holder()))),
             backlogs: self.clone(),
             publisher,
             kib,
-        });
-
-        let mut entries = Vec::with_capacity(subscribers.len());
-        for (owner, subscriber) in subscribers {
-            let backlog = all.by_subscriber.entry(owner.clone()).or_default();
-            backlog.add(publisher, kib);
-            let entry = PendingEvent {
-                event: Rc::clone(&event),
-                owner,
-                has_found_replica: Cell::new(false),
-            };
-            entries.push((subscriber, entry));
-        }
-        Ok(entries)
+            free,
+        }))
     }
 }
 
 /// Keeps an event in the shares of its publisher and its namespace until it is dropped.
-struct CountedEvent {
+pub(super) struct CountedEvent {
     attempts: Arc<PermitHolder>,
     backlogs: EventBacklogs,
     publisher: Payer,
     kib: usize,
+    /// The room that its namespace had at its admission.
+    free: EventUsage,
 }
 
 impl Drop for CountedEvent {
@@ -303,18 +259,92 @@ impl Drop for CountedEvent {
     }
 }
 
-/// Keeps an event in a subscriber's backlog until it is dropped.
+/// Counts an event for a subscriber, whose deliveries share it, until it is dropped.
 pub(super) struct PendingEvent {
     event: Rc<CountedEvent>,
-    pub(super) owner: BacklogOwner,
+    pub(super) subscriber: SubscriberId,
     /// A delivery to this subscriber has ended with another outcome than `gone`.
     pub(super) has_found_replica: Cell<bool>,
 }
 
 impl PendingEvent {
-    /// Returns whether the event was admitted only for the replicas that do not hang.
-    pub(super) fn may_skip_replicas(&self) -> bool {
-        matches!(self.owner, BacklogOwner::Overflow(_))
+    pub(super) fn new(event: &Rc<CountedEvent>, subscriber: SubscriberId) -> Rc<Self> {
+        let mut all = event.backlogs.0.lock();
+        all.by_subscriber.add(subscriber.clone(), 1);
+        Rc::new(Self {
+            event: Rc::clone(event),
+            subscriber,
+            has_found_replica: Cell::new(false),
+        })
+    }
+
+    /// Adds the event to the backlog of the endpoint with this id, if that has room. A subscriber
+    /// beyond its share of connections has room only at replicas that keep up.
+    pub(super) fn try_enter(
+        &self,
+        endpoint: Option<u64>,
+        has_connections: bool,
+    ) -> Result<BacklogEntry, BacklogFull> {
+        let key = (self.subscriber.clone(), endpoint);
+        let mut all = self.event.backlogs.0.lock();
+        let backlog = all.by_replica.entry(key.clone()).or_default();
+
+        let may_grow = has_connections || backlog.usage.keeps_up();
+        if may_grow && backlog.has_room(self.event.publisher, self.event.free) {
+            return Ok(BacklogEntry::new(&self.event, key, backlog));
+        }
+
+        if !std::mem::replace(&mut backlog.is_reported, true) {
+            tracing::warn!(
+                subscriber = %self.subscriber,
+                publisher = %self.event.publisher.address,
+                events = backlog.usage.events,
+                is_hanging = backlog.is_hanging,
+                "subscriber is too far behind; rejecting events, or skipping a replica that hangs"
+            );
+        }
+
+        if backlog.is_hanging {
+            Err(BacklogFull::Hanging)
+        } else {
+            Err(BacklogFull::Behind)
+        }
+    }
+
+    /// Adds an event that was admitted before its subscriber woke to the backlog of an endpoint.
+    pub(super) fn enter(&self, endpoint: Option<u64>) -> BacklogEntry {
+        let key = (self.subscriber.clone(), endpoint);
+        let mut all = self.event.backlogs.0.lock();
+        let backlog = all.by_replica.entry(key.clone()).or_default();
+        BacklogEntry::new(&self.event, key, backlog)
+    }
+}
+
+impl Drop for PendingEvent {
+    fn drop(&mut self) {
+        let mut all = self.event.backlogs.0.lock();
+        all.by_subscriber.remove(&self.subscriber, 1);
+    }
+}
+
+/// Keeps an event in the backlog of a replica until it is dropped.
+pub(super) struct BacklogEntry {
+    event: Rc<CountedEvent>,
+    key: BacklogKey,
+    /// A publisher's further events wait for these, so that those of other publishers can pass them.
+    pub(super) publisher_permits: Arc<Semaphore>,
+}
+
+impl BacklogEntry {
+    fn new(event: &Rc<CountedEvent>, key: BacklogKey, backlog: &mut Backlog) -> Self {
+        backlog.add(event.publisher, event.kib);
+        let permits = backlog.permits.entry(event.publisher);
+        let new = || Arc::new(Semaphore::new(PUBLISHER_CONCURRENCY_MAX));
+        Self {
+            event: Rc::clone(event),
+            key,
+            publisher_permits: Arc::clone(permits.or_insert_with(new)),
+        }
     }
 
     /// Returns the permits for the attempts of the event's namespace.
@@ -322,42 +352,53 @@ impl PendingEvent {
         &self.event.attempts
     }
 
-    /// Waits until the publisher may have another delivery to the endpoint with this id. Its further
-    /// events wait here, so that those of other publishers can pass them.
-    pub(super) async fn acquire_publisher_permit(&self, endpoint: u64) -> OwnedSemaphorePermit {
-        let permit = self.publisher_permits(endpoint).acquire_owned().await;
-        permit.expect("the semaphore is never closed")
+    pub(super) fn is_hanging(&self) -> bool {
+        self.backlog().is_hanging
     }
 
-    fn publisher_permits(&self, endpoint: u64) -> Arc<Semaphore> {
-        let mut all = self.event.backlogs.0.lock();
-        let backlog = all.by_subscriber.entry(self.owner.clone()).or_default();
-        let by_endpoint = backlog.permits.entry(self.event.publisher).or_default();
+    /// Records that the replica has answered the event, with any status.
+    pub(super) fn record_response(&self, now: Instant) {
+        let mut backlog = self.backlog();
+        backlog.last_response = Some(now);
+        backlog.is_hanging = false;
+    }
 
-        // Replicas come and go while a busy publisher's backlog is never empty.
-        if !by_endpoint.contains_key(&endpoint) {
-            by_endpoint.retain(|_, permits| Arc::strong_count(permits) > 1);
+    /// Records the timeout of an attempt. A replica that has answered other events since it `began`
+    /// is only slow.
+    pub(super) fn record_timeout(&self, began: Instant) {
+        let mut backlog = self.backlog();
+        if backlog.last_response.is_none_or(|time| time <= began) {
+            backlog.is_hanging = true;
         }
-        let new = || Arc::new(Semaphore::new(PUBLISHER_CONCURRENCY_MAX));
-        Arc::clone(by_endpoint.entry(endpoint).or_insert_with(new))
+    }
+
+    fn backlog(&self) -> MappedMutexGuard<'_, Backlog> {
+        MutexGuard::map(self.event.backlogs.0.lock(), |all| {
+            let backlog = all.by_replica.get_mut(&self.key);
+            backlog.expect("a backlog is kept while it has entries")
+        })
     }
 }
 
-impl Drop for PendingEvent {
+impl Drop for BacklogEntry {
     fn drop(&mut self) {
         let mut all = self.event.backlogs.0.lock();
-        let Some(backlog) = all.by_subscriber.get_mut(&self.owner) else {
+        let Some(backlog) = all.by_replica.get_mut(&self.key) else {
             return;
         };
         backlog.remove(self.event.publisher, self.event.kib);
         if backlog.usage.events == 0 {
-            all.by_subscriber.remove(&self.owner);
+            all.by_replica.remove(&self.key);
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use slimfaas_platform::clock;
+
     use super::*;
 
     const PLENTY: EventUsage = EventUsage {
@@ -366,7 +407,7 @@ mod tests {
     };
 
     #[test]
-    fn a_subscriber_has_room_up_to_its_limit_and_its_share() {
+    fn a_replica_has_room_up_to_its_limit_and_its_share() {
         let usage = |events, kib| EventUsage { events, kib };
 
         for (backlog, free, expected) in [
@@ -402,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn many_publishers_stay_within_the_share_of_their_subscriber() {
+    fn many_publishers_stay_within_the_share_of_their_replica() {
         let mut backlog = Backlog::default();
         for number in 0..BACKLOG_MAX {
             if backlog.has_room(publisher(number), PLENTY) {
@@ -417,14 +458,14 @@ mod tests {
     fn many_publishers_and_subscribers_of_one_namespace_leave_room_for_another() {
         let backlogs = EventBacklogs::new(90);
         let publish = |namespace, number: usize| {
-            let owner = BacklogOwner::Function(FunctionId::new(namespace, &number.to_string()));
+            let id = SubscriberId::Function(FunctionId::new(namespace, &number.to_string()));
             let free = EventUsage {
                 events: 90 - number,
                 ..PLENTY
             };
             let publisher = publisher(number).calling(namespace);
-            let mut entries = backlogs.admit(publisher, vec![(owner, ())], 1, free).ok()?;
-            entries.pop().map(|((), pending)| pending)
+            let event = backlogs.admit(publisher, 1, free).ok()?;
+            PendingEvent::new(&event, id).try_enter(None, true).ok()
         };
 
         let flood: Vec<_> = (0..90)
@@ -446,24 +487,81 @@ mod tests {
         assert!(third.tenant_attempts().try_acquire().is_some());
     }
 
+    fn orders() -> FunctionId {
+        FunctionId::new("shop", "orders")
+    }
+
+    fn publish(backlogs: &EventBacklogs) -> Rc<PendingEvent> {
+        let event = backlogs.admit(publisher(1), 1, PLENTY).unwrap();
+        PendingEvent::new(&event, SubscriberId::Function(orders()))
+    }
+
+    /// Publishes events for one replica until it has no room.
+    fn fill(backlogs: &EventBacklogs, replica: u64) -> Vec<BacklogEntry> {
+        std::iter::from_fn(|| publish(backlogs).try_enter(Some(replica), true).ok()).collect()
+    }
+
+    fn refusal(backlogs: &EventBacklogs, replica: u64) -> Option<BacklogFull> {
+        publish(backlogs).try_enter(Some(replica), true).err()
+    }
+
     #[test]
-    fn admits_an_event_for_all_subscribers_or_for_none() {
+    fn replicas_that_hang_one_after_the_other_leave_room_at_the_rest() {
         let backlogs = EventBacklogs::new(1);
-        let function = FunctionId::new("shop", "idle");
-        let idle = BacklogOwner::Function(function.clone());
-        let full = BacklogOwner::External("http://audit".into());
-        let both = || vec![(idle.clone(), ()), (full.clone(), ())];
-        let admit_both = || backlogs.admit(publisher(BACKLOG_MAX), both(), 1, PLENTY);
+        let mut unfinished = Vec::new();
 
-        let mut held: Vec<_> = (0..BACKLOG_MAX)
-            .map(|number| backlogs.admit(publisher(number), vec![(full.clone(), ())], 1, PLENTY))
-            .map(Result::unwrap)
-            .collect();
-        assert!(admit_both().is_err());
-        assert_eq!(backlogs.of(&function).events, 0);
+        for replica in 0..3 {
+            let entries = fill(&backlogs, replica);
+            assert_eq!(entries.len(), 242);
+            assert_eq!(refusal(&backlogs, replica), Some(BacklogFull::Behind));
 
-        held.pop();
-        let _entries = admit_both().unwrap();
-        assert_eq!(backlogs.of(&function).events, 1);
+            entries[0].record_timeout(clock::now());
+            assert_eq!(refusal(&backlogs, replica), Some(BacklogFull::Hanging));
+            assert_eq!(refusal(&backlogs, 3), None);
+            unfinished.push(entries);
+        }
+    }
+
+    #[test]
+    fn a_replica_hangs_only_while_it_has_been_silent_for_a_whole_timeout() {
+        let backlogs = EventBacklogs::new(1);
+        let entry = publish(&backlogs).enter(Some(0));
+        let start = clock::now();
+        let at = |secs| start + Duration::from_secs(secs);
+
+        entry.record_response(at(2));
+        entry.record_timeout(at(1));
+        assert!(!entry.is_hanging());
+
+        entry.record_timeout(at(3));
+        entry.record_timeout(at(1));
+        assert!(entry.is_hanging());
+
+        entry.record_response(at(4));
+        assert!(!entry.is_hanging());
+    }
+
+    #[test]
+    fn a_replica_stops_hanging_when_no_delivery_is_left_to_show_its_recovery() {
+        let backlogs = EventBacklogs::new(1);
+        let entry = publish(&backlogs).enter(Some(0));
+        entry.record_timeout(clock::now());
+        assert!(publish(&backlogs).enter(Some(0)).is_hanging());
+
+        drop(entry);
+        assert!(!publish(&backlogs).enter(Some(0)).is_hanging());
+    }
+
+    #[test]
+    fn an_event_counts_once_for_its_subscriber_and_leaves_nothing_behind() {
+        let backlogs = EventBacklogs::new(1);
+        let pending = publish(&backlogs);
+        let entries = [pending.enter(Some(0)), pending.enter(Some(1))];
+        assert_eq!(backlogs.events_of(&orders()), 1);
+
+        drop(entries);
+        drop(pending);
+        assert_eq!(backlogs.events_of(&orders()), 0);
+        assert!(backlogs.0.lock().by_replica.is_empty());
     }
 }

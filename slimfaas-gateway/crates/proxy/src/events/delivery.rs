@@ -20,8 +20,8 @@ use slimfaas_telemetry::trace::TraceContext;
 use slimfaas_telemetry::tracer::{AttemptResult, Message};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
-use super::backlog::PendingEvent;
-use super::limits::Events;
+use super::backlog::{BacklogEntry, PendingEvent};
+use super::limits::{AdmittedDelivery, Events};
 use super::report::DeliveryRecord;
 use super::spool::Payload;
 use super::subscribers::DeliveryTarget;
@@ -109,32 +109,32 @@ thread_local! {
 
 impl DeliveryTask {
     /// Starts a task that delivers the event, even if the publisher disconnects, until the drain's
-    /// deadline. `pending` keeps the event in the subscriber's backlog meanwhile.
+    /// deadline.
     #[expect(
         clippy::disallowed_methods,
         reason = "a delivery's task is held by its drain watch"
     )]
-    pub(super) fn spawn(&self, target: DeliveryTarget, pending: Rc<PendingEvent>) {
-        tokio::task::spawn_local(self.clone().run(target, pending));
+    pub(super) fn spawn(&self, delivery: AdmittedDelivery) {
+        tokio::task::spawn_local(self.clone().run(delivery));
     }
 
-    /// Delivers the event to `target`, then records the outcome and reports it to the publisher.
-    async fn run(self, target: DeliveryTarget, pending: Rc<PendingEvent>) {
+    /// Delivers the event to its target, then records the outcome and reports it to the publisher.
+    async fn run(self, delivery: AdmittedDelivery) {
         let _call = CallInFlight::begin(&self.core);
         let stats = &self.event.events.stats;
-        let mut report = DeliveryRecord::begin(&target);
+        let mut report = DeliveryRecord::begin(&delivery.target);
         let mut drain = self.drain.clone();
 
         let in_progress = InProgress::count(&stats.delivering);
         let result = tokio::select! {
             biased; // a finished delivery is reported even at the drain deadline
-            result = self.deliver(target, Rc::clone(&pending), &mut report) => result,
+            result = self.deliver(&delivery, &mut report) => result,
             () = drain.forced() => TaskResult::Finished(DeliveryOutcome::Aborted),
         };
         drop(in_progress);
 
         match result {
-            TaskResult::Finished(outcome) => self.report_outcome(report, outcome, pending),
+            TaskResult::Finished(outcome) => self.report_outcome(report, outcome, delivery),
             TaskResult::Delegated => {}
         }
     }
@@ -143,7 +143,7 @@ impl DeliveryTask {
         &self,
         mut report: DeliveryRecord,
         outcome: DeliveryOutcome,
-        pending: Rc<PendingEvent>,
+        delivery: AdmittedDelivery,
     ) {
         let stats = &self.event.events.stats;
         let took = self.event.began.elapsed();
@@ -151,14 +151,15 @@ impl DeliveryTask {
         stats.delivered(&self.event.label, outcome);
         report.end(outcome, took);
 
-        let is_lost = record_loss(&pending, outcome);
+        let pending = &delivery.pending;
+        let is_lost = record_loss(pending, outcome);
         if is_lost && outcome == DeliveryOutcome::Gone {
             stats.subscribers_gone.add(1, &[]);
         }
-        if is_lost && LOSS_WARNINGS.with(|warnings| warnings.is_due(&pending.owner)) {
+        if is_lost && LOSS_WARNINGS.with(|warnings| warnings.is_due(&pending.subscriber)) {
             tracing::warn!(
                 event = &*self.event.name,
-                subscriber = %pending.owner,
+                subscriber = %pending.subscriber,
                 outcome = <&str>::from(outcome),
                 attempts = report.attempts,
                 "failed to deliver an event; it is lost for this subscriber"
@@ -168,7 +169,7 @@ impl DeliveryTask {
         }
 
         // The publisher's next event may need the room in the backlog.
-        drop(pending);
+        drop(delivery);
         // The publisher may not be waiting.
         let _ = self.reports.send(report);
     }
@@ -177,11 +178,15 @@ impl DeliveryTask {
     /// function and delegates to a task for each of its replicas.
     async fn deliver(
         &self,
-        target: DeliveryTarget,
-        pending: Rc<PendingEvent>,
+        delivery: &AdmittedDelivery,
         report: &mut DeliveryRecord,
     ) -> TaskResult {
-        let (receiver, endpoint) = match &target {
+        let Some(entry) = &delivery.entry else {
+            report.is_transient = true;
+            return TaskResult::Finished(DeliveryOutcome::TimedOut);
+        };
+
+        let (receiver, endpoint) = match &delivery.target {
             DeliveryTarget::Replica(subscriber, endpoint) => {
                 (EventReceiver::Function(subscriber.function()), endpoint)
             }
@@ -189,7 +194,10 @@ impl DeliveryTask {
                 (EventReceiver::External(*authorized), endpoint)
             }
             DeliveryTarget::Asleep(subscriber) => {
-                return match self.wake_and_spawn(subscriber.clone(), pending).await {
+                return match self
+                    .wake_and_spawn(subscriber.clone(), &delivery.pending)
+                    .await
+                {
                     Ok(()) => TaskResult::Delegated,
                     Err(outcome) => TaskResult::Finished(outcome),
                 };
@@ -205,7 +213,7 @@ impl DeliveryTask {
         let delivery = EndpointDelivery {
             core: &self.core,
             event: &self.event,
-            pending: &pending,
+            entry,
             receiver,
             endpoint,
             policy,
@@ -216,7 +224,7 @@ impl DeliveryTask {
     async fn wake_and_spawn(
         &self,
         mut subscriber: AuthorizedCall,
-        pending: Rc<PendingEvent>,
+        pending: &Rc<PendingEvent>,
     ) -> Result<(), DeliveryOutcome> {
         let gateway = &self.core.gateway;
         let function = subscriber.function();
@@ -227,7 +235,11 @@ impl DeliveryTask {
         let serving = wake_subscriber(gateway, function).await?;
         subscriber.refresh(serving);
         for target in DeliveryTarget::all_of(subscriber) {
-            self.spawn(target, Rc::clone(&pending));
+            self.spawn(AdmittedDelivery {
+                entry: Some(pending.enter(target.endpoint_id())),
+                pending: Rc::clone(pending),
+                target,
+            });
         }
         Ok(())
     }
@@ -334,7 +346,7 @@ impl<'a> EventReceiver<'a> {
 struct EndpointDelivery<'a> {
     core: &'a Core,
     event: &'a PublishedEvent,
-    pending: &'a PendingEvent,
+    entry: &'a BacklogEntry,
     receiver: EventReceiver<'a>,
     endpoint: &'a Arc<Endpoint>,
     policy: &'a CallPolicy,
@@ -343,19 +355,12 @@ struct EndpointDelivery<'a> {
 impl EndpointDelivery<'_> {
     /// Sends the event until it is delivered, fails permanently, or the policy has no retry left.
     async fn send_with_retries(&self, report: &mut DeliveryRecord) -> DeliveryOutcome {
-        let _in_backlog = if self.pending.may_skip_replicas() {
-            None
-        } else {
-            Some(self.endpoint.deliveries.enter_backlog())
-        };
-
         let mut delays = self.policy.retry_delays.iter();
         let mut last_failure = None;
         loop {
             let (failure, retry_after) = match self.counted_attempt(report).await {
                 EventAttempt::Final(outcome) => {
-                    report.is_transient =
-                        matches!(outcome, DeliveryOutcome::Gone | DeliveryOutcome::TimedOut);
+                    report.is_transient = outcome == DeliveryOutcome::Gone;
                     return reported_outcome(last_failure, outcome);
                 }
                 EventAttempt::Failed(failure) => {
@@ -424,17 +429,11 @@ impl EndpointDelivery<'_> {
     /// namespace, and a slot. These waits have no timeout, since the event was accepted, but
     /// they end if the replica leaves.
     async fn attempt(&self, number: u32) -> EventAttempt {
-        if self.skips_replica() {
-            return EventAttempt::Final(DeliveryOutcome::TimedOut);
-        }
-
         let acquire_permits = async {
-            let publisher_permit = self
-                .pending
-                .acquire_publisher_permit(self.endpoint.id)
-                .await;
+            let publisher_permit = self.entry.publisher_permits.acquire().await;
+            let publisher_permit = publisher_permit.expect("the semaphore is never closed");
             let target_permit = self.endpoint.deliveries.acquire().await;
-            let tenant_permit = self.pending.tenant_attempts().acquire().await;
+            let tenant_permit = self.entry.tenant_attempts().acquire().await;
             (publisher_permit, target_permit, tenant_permit)
         };
         let _permits = tokio::select! {
@@ -442,10 +441,6 @@ impl EndpointDelivery<'_> {
             permits = acquire_permits => permits,
             () = self.replica_left() => return EventAttempt::Final(DeliveryOutcome::Gone),
         };
-        // The attempt that has released its permits may have timed out.
-        if self.skips_replica() {
-            return EventAttempt::Final(DeliveryOutcome::TimedOut);
-        }
 
         let _slot = match self.receiver.function() {
             None => None,
@@ -455,10 +450,6 @@ impl EndpointDelivery<'_> {
             },
         };
         self.authorize_and_send(number).await
-    }
-
-    fn skips_replica(&self) -> bool {
-        self.pending.may_skip_replicas() && self.endpoint.deliveries.is_hanging()
     }
 
     /// Sends the event if the subscriber's current rules allow it.
@@ -535,15 +526,14 @@ impl EndpointDelivery<'_> {
             &mut outbound,
         );
         let timeout = self.policy.http_timeout;
-        let deliveries = &self.endpoint.deliveries;
-        let mark = deliveries.response_mark();
+        let began = clock::now();
         // Subscribers' response bodies are discarded, so there is no sink.
         let sent = exchange::send(pool, authorized, endpoint, &outbound, timeout, None).await;
 
         let attempt = EventAttempt::of(sent);
         match &attempt {
-            EventAttempt::Response(_) => deliveries.record_response(),
-            EventAttempt::Failed(DeliveryOutcome::TimedOut) => deliveries.record_timeout(mark),
+            EventAttempt::Response(_) => self.entry.record_response(clock::now()),
+            EventAttempt::Failed(DeliveryOutcome::TimedOut) => self.entry.record_timeout(began),
             EventAttempt::Failed(_) | EventAttempt::Final(_) => {}
         }
 

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::rc::Rc;
 use std::sync::Arc;
 
 use http::request;
@@ -14,7 +15,9 @@ use slimfaas_platform::metrics::Instruments;
 use slimfaas_platform::resources::ProcessBudget;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::backlog::{BACKLOG_FULL, BacklogOwner, EventBacklogs, EventUsage, PendingEvent};
+use super::backlog::{
+    BacklogEntry, BacklogFull, EventBacklogs, EventUsage, PendingEvent, SubscriberId,
+};
 use super::spool::{self, Payload, Spool, SpoolLimits};
 use super::stats::EventStats;
 use super::subscribers::{DeliveryTarget, ExternalTarget, Subscribers};
@@ -50,6 +53,25 @@ const BYTES_PER_KIB: u64 = 1024;
 const DELIVERY_BYTES: usize = 4 << 10;
 const FILE_DELIVERY_BYTES: usize = 128 << 10;
 
+/// The rejection of an event for which a replica has no room.
+const BACKLOG_FULL: Rejection = Rejection::EventsFull {
+    limit: "backlog of a subscriber",
+};
+
+/// A delivery of an admitted event.
+pub(super) struct AdmittedDelivery {
+    pub(super) target: DeliveryTarget,
+    pub(super) pending: Rc<PendingEvent>,
+    /// A replica that hangs and has no room gets no entry, and misses the event.
+    pub(super) entry: Option<BacklogEntry>,
+}
+
+impl AdmittedDelivery {
+    fn may_arrive(&self) -> bool {
+        self.target.can_receive() && self.entry.as_ref().is_some_and(|entry| !entry.is_hanging())
+    }
+}
+
 /// Limits, counters and body files of event delivery, shared by all cores.
 pub struct Events {
     pub(super) stats: Arc<EventStats>,
@@ -60,7 +82,7 @@ pub struct Events {
     /// A permit for each of the `memory_kib` that events in delivery may take.
     memory: Arc<Semaphore>,
     memory_kib: u32,
-    pub(super) backlogs: EventBacklogs,
+    backlogs: EventBacklogs,
     /// A permit for each file that is being parsed.
     pub(super) parse_permits: Arc<Semaphore>,
     pub(super) limits: EventLimits,
@@ -133,7 +155,7 @@ impl Events {
 
     /// Returns the number of events that are in delivery to a function.
     pub(crate) fn backlog(&self, function: &FunctionId) -> usize {
-        self.backlogs.of(function).events
+        self.backlogs.events_of(function)
     }
 
     /// Counts an event against the limit, from the end of its body to the end of its last delivery.
@@ -168,78 +190,74 @@ impl Events {
         })
     }
 
-    /// Adds an event of `client`, which holds `kib` of the memory, to the backlogs of its broadcast
-    /// subscribers. Returns the targets of each subscriber with its entry.
+    /// Adds an event of `client`, which holds `kib` of the memory, to the backlogs of the replicas
+    /// of its broadcast subscribers.
     ///
     /// # Errors
     ///
-    /// Rejects the event if one subscriber has no room for it, unless it can skip a replica of that
-    /// subscriber that hangs.
+    /// Rejects the event if one replica has no room for it, unless that replica hangs and the event
+    /// has another receiver.
     pub(super) fn admit(
         &self,
         connection: &Connection,
         mut client: Payer,
         subscribers: &Subscribers,
         kib: usize,
-    ) -> Result<Vec<(Vec<DeliveryTarget>, PendingEvent)>, Rejection> {
+    ) -> Result<Vec<AdmittedDelivery>, Rejection> {
+        let mut broadcasts = Vec::new();
+        for subscriber in &subscribers.functions {
+            let function = subscriber.function();
+            client = client.calling(&function.id.namespace);
+            // Publishers may wait for its events, so they count in the function's connections.
+            let has_connections = connection.admits_event(function, self.backlog(&function.id));
+            let id = SubscriberId::Function(function.id.clone());
+            broadcasts.push((
+                id,
+                DeliveryTarget::all_of(subscriber.clone()),
+                has_connections,
+            ));
+        }
+        for (authorized, endpoint) in &subscribers.external {
+            let id = SubscriberId::External(Arc::clone(&endpoint.pod));
+            let target = DeliveryTarget::External(*authorized, Arc::clone(endpoint));
+            broadcasts.push((id, vec![target], true));
+        }
+        if broadcasts.is_empty() {
+            return Ok(Vec::new());
+        }
+
         // The event has its permit and its memory already.
         let free = EventUsage {
             events: self.event_permits.available_permits() + 1,
             kib: self.memory.available_permits() + kib,
         };
+        let event = self.backlogs.admit(client, kib, free)?;
 
-        let mut owners = Vec::new();
-        for subscriber in &subscribers.functions {
-            let id = &subscriber.function().id;
-            client = client.calling(&id.namespace);
-            let targets = DeliveryTarget::all_of(subscriber.clone());
-            owners.push((BacklogOwner::Function(id.clone()), targets));
-        }
-        for (authorized, endpoint) in &subscribers.external {
-            let targets = vec![DeliveryTarget::External(*authorized, Arc::clone(endpoint))];
-            owners.push((BacklogOwner::External(Arc::clone(&endpoint.pod)), targets));
+        let mut deliveries = Vec::new();
+        for (id, targets, has_connections) in broadcasts {
+            let pending = PendingEvent::new(&event, id);
+            for target in targets {
+                let entry = match pending.try_enter(target.endpoint_id(), has_connections) {
+                    Ok(entry) => Some(entry),
+                    Err(BacklogFull::Hanging) => None,
+                    Err(BacklogFull::Behind) => return Err(BACKLOG_FULL),
+                };
+                deliveries.push(AdmittedDelivery {
+                    target,
+                    pending: Rc::clone(&pending),
+                    entry,
+                });
+            }
         }
 
         // Without a receiver, a rejection harms no subscriber, and leaves the event with its publisher.
-        let has_receiver = !subscribers.stored.is_empty()
-            || owners
-                .iter()
-                .flat_map(|(_, targets)| targets)
-                .any(DeliveryTarget::can_receive);
-
-        for (owner, targets) in &mut owners {
-            if has_receiver && targets.iter().any(DeliveryTarget::is_hanging) {
-                let has_room = self.backlogs.has_room(owner, client, free)
-                    && self.has_connections(connection, owner, targets);
-                if !has_room {
-                    *owner = BacklogOwner::Overflow(Box::new(owner.clone()));
-                }
-            }
-
-            if !self.has_connections(connection, owner, targets) {
-                return Err(BACKLOG_FULL);
-            }
+        if deliveries.iter().any(|delivery| delivery.entry.is_none())
+            && subscribers.stored.is_empty()
+            && !deliveries.iter().any(AdmittedDelivery::may_arrive)
+        {
+            return Err(BACKLOG_FULL);
         }
-
-        self.backlogs.admit(client, owners, kib, free)
-    }
-
-    /// Returns whether a backlog is within its function's share of connections, which it uses because
-    /// publishers may wait for it. An external address has no share.
-    fn has_connections(
-        &self,
-        connection: &Connection,
-        owner: &BacklogOwner,
-        targets: &[DeliveryTarget],
-    ) -> bool {
-        let Some(DeliveryTarget::Replica(subscriber, _) | DeliveryTarget::Asleep(subscriber)) =
-            targets.first()
-        else {
-            return true;
-        };
-
-        let backlog = self.backlogs.usage(owner);
-        backlog.keeps_up() || connection.admits_event(subscriber.function(), backlog.events)
+        Ok(deliveries)
     }
 }
 

@@ -15,14 +15,13 @@ use slimfaas_telemetry::propagation;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
 use super::address::{self, EventAddress};
-use super::backlog::PendingEvent;
 use super::delivery::{DeliveryTask, PublishedEvent};
-use super::limits::Events;
+use super::limits::{AdmittedDelivery, Events};
 use super::prefer::Preferences;
 use super::report::{self, DeliveryRecord, Durability, PublishProgress};
 use super::spool::Payload;
 use super::stored::{self, EventOrigin};
-use super::subscribers::{DeliveryTarget, Subscribers};
+use super::subscribers::Subscribers;
 use super::{cloud_event, receive};
 use crate::authorize::call::{AuthorizedCall, RequestSender};
 use crate::authorize::visibility::is_inside;
@@ -356,7 +355,7 @@ fn rewrite_for_subscribers(
 fn fan_out(
     connection: &Connection,
     event: PublishedEvent,
-    broadcasts: Vec<(Vec<DeliveryTarget>, PendingEvent)>,
+    broadcasts: Vec<AdmittedDelivery>,
 ) -> mpsc::UnboundedReceiver<DeliveryRecord> {
     let (sender, reports) = mpsc::unbounded_channel();
     let task = DeliveryTask {
@@ -366,12 +365,8 @@ fn fan_out(
         drain: connection.drain.clone(),
     };
 
-    for (targets, entry) in broadcasts {
-        // The event stays in the subscriber's backlog until the last of these tasks ends.
-        let entry = Rc::new(entry);
-        for target in targets {
-            task.spawn(target, Rc::clone(&entry));
-        }
+    for delivery in broadcasts {
+        task.spawn(delivery);
     }
     reports
 }

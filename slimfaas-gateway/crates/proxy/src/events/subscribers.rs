@@ -73,19 +73,17 @@ impl DeliveryTarget {
         targets
     }
 
-    pub(super) fn is_hanging(&self) -> bool {
+    pub(super) fn endpoint_id(&self) -> Option<u64> {
         match self {
-            Self::Replica(_, endpoint) | Self::External(_, endpoint) => {
-                endpoint.deliveries.is_hanging()
-            }
-            Self::Asleep(_) => false,
+            Self::Replica(_, endpoint) | Self::External(_, endpoint) => Some(endpoint.id),
+            Self::Asleep(_) => None,
         }
     }
 
     /// Returns whether an event may arrive at this target, now or after a wake.
     pub(super) fn can_receive(&self) -> bool {
         match self {
-            Self::Replica(..) | Self::External(..) => !self.is_hanging(),
+            Self::Replica(..) | Self::External(..) => true,
             Self::Asleep(subscriber) => {
                 let function = subscriber.function();
                 function.spec.wake_on_event || !function.endpoints.is_empty()

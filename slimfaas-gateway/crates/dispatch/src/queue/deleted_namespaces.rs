@@ -6,19 +6,19 @@
 //! work, so none needs to take it over from another.
 
 use std::io;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::stream::FuturesUnordered;
 use futures::{StreamExt as _, TryStreamExt as _};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
 use slimfaas_orchestrator::{DeletedNamespace, Orchestrator};
 use slimfaas_platform::{clock, drain};
 use slimfaas_store::state::jobs::command::JobCommand;
-use slimfaas_store::state::jobs::plan::JobsView;
 use slimfaas_store::state::queue::command::Command;
 use slimfaas_store::{Store, StoreError};
+use tokio::sync::Semaphore;
 use tokio::sync::broadcast::{self, error::RecvError};
 
 use super::removed::{BATCH, repeat};
@@ -31,7 +31,13 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Maximum number of concurrent proposals.
+/// Maximum number of unfinished namespaces. Further deletions wait in their channel.
+const PENDING_MAX: usize = 1024;
+
+/// Maximum number of namespaces that use the store and the orchestrator at once.
+const ATTEMPTS_MAX: usize = 4;
+
+/// Maximum number of concurrent proposals of one namespace.
 const PROPOSALS_MAX: usize = 64;
 
 #[derive(Debug, thiserror::Error)]
@@ -56,32 +62,22 @@ pub async fn run(
     }
 }
 
-/// Purges namespaces in rounds, so that one that keeps failing delays no other. Never returns.
+/// Purges namespaces concurrently, so that a slow or failing one delays no other. Never returns.
 async fn purge_all(
     store: &Store,
     orchestrator: &dyn Orchestrator,
     mut deletions: broadcast::Receiver<DeletedNamespace>,
 ) {
-    let mut pending = Vec::new();
+    let attempts = Semaphore::new(ATTEMPTS_MAX);
+    let mut pending = FuturesUnordered::new();
     loop {
-        if pending.is_empty() {
-            pending.push(next_deletion(&mut deletions).await);
-        }
-
-        // The channel drops deletions that wait for too long, so it is read during the round too.
-        let mut round = pin!(purge_round(
-            store,
-            orchestrator,
-            std::mem::take(&mut pending)
-        ));
-        let failed = loop {
-            tokio::select! {
-                biased;
-                deleted = next_deletion(&mut deletions) => pending.push(deleted),
-                failed = &mut round => break failed,
+        tokio::select! {
+            biased; // the channel drops deletions that wait for too long
+            deleted = next_deletion(&mut deletions), if pending.len() < PENDING_MAX => {
+                pending.push(purge_with_retries(store, orchestrator, &attempts, deleted));
             }
-        };
-        pending.extend(failed);
+            Some(()) = pending.next() => {}
+        }
     }
 }
 
@@ -98,55 +94,45 @@ async fn next_deletion(deletions: &mut broadcast::Receiver<DeletedNamespace>) ->
     }
 }
 
-/// Tries each namespace once. Returns those that have failed, when their retry is due.
-async fn purge_round(
+async fn purge_with_retries(
     store: &Store,
     orchestrator: &dyn Orchestrator,
-    namespaces: Vec<DeletedNamespace>,
-) -> Vec<DeletedNamespace> {
-    // A namespace that is not served may have work from earlier, which only the store knows.
-    let jobs = read_jobs(store).await;
-
-    let mut failed = Vec::new();
-    for deleted in namespaces {
-        let namespace = &deleted.name;
+    attempts: &Semaphore,
+    deleted: DeletedNamespace,
+) {
+    let namespace = &deleted.name;
+    loop {
+        let permit = attempts.acquire().await;
         if clock::now() >= deleted.seen_at + GIVE_UP_AFTER {
             tracing::error!(
                 %namespace,
                 "failed to purge the queues of a deleted namespace; a new one of that name would \
                  receive its calls and runs"
             );
-            continue;
+            return;
         }
 
-        let result = match &jobs {
-            Ok(jobs) => purge(store, orchestrator, &deleted, jobs).await,
-            Err(error) => Err(PurgeError::Store(error.clone())),
-        };
-        if let Err(error) = result {
-            tracing::debug!(%namespace, %error, "failed to purge queues; will retry");
-            failed.push(deleted);
+        // Boxed to keep the futures of waiting namespaces small.
+        match Box::pin(purge(store, orchestrator, &deleted)).await {
+            Ok(()) => return,
+            Err(error) => {
+                tracing::debug!(%namespace, %error, "failed to purge queues; will retry");
+            }
         }
-    }
 
-    if !failed.is_empty() {
+        drop(permit);
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
-    failed
-}
-
-async fn read_jobs(store: &Store) -> Result<JobsView, StoreError> {
-    store.catch_up(STORE_TIMEOUT).await?;
-    store.read_async(Store::jobs).await
 }
 
 async fn purge(
     store: &Store,
     orchestrator: &dyn Orchestrator,
     deleted: &DeletedNamespace,
-    jobs: &JobsView,
 ) -> Result<(), PurgeError> {
-    purge_jobs(store, orchestrator, deleted, jobs).await?;
+    // A namespace that is not served may have work from earlier, which only the store knows.
+    store.catch_up(STORE_TIMEOUT).await?;
+    purge_jobs(store, orchestrator, deleted).await?;
     purge_queues(store, orchestrator, deleted).await
 }
 
@@ -155,15 +141,15 @@ async fn purge_jobs(
     store: &Store,
     orchestrator: &dyn Orchestrator,
     deleted: &DeletedNamespace,
-    jobs: &JobsView,
 ) -> Result<(), PurgeError> {
+    let jobs = store.read_async(Store::jobs).await?;
     let mut commands = Vec::new();
-    for (&id, schedule) in &jobs.schedules {
+    for (id, schedule) in jobs.schedules {
         if schedule.job.namespace == deleted.name && schedule.is_requested() {
             commands.push(JobCommand::Unschedule { id });
         }
     }
-    for (&id, run) in &jobs.runs {
+    for (id, run) in jobs.runs {
         if run.job.namespace == deleted.name {
             commands.push(JobCommand::Delete { id });
         }
@@ -281,13 +267,17 @@ async fn reset_queue(store: &Store, function: &FunctionId) -> Result<(), StoreEr
 
 #[cfg(test)]
 mod tests {
+    use std::pin::pin;
+
+    use futures::FutureExt as _;
     use slimfaas_model::spec::Dependency;
     use slimfaas_orchestrator::{OrchestratorFuture, ScaleError, Scaling};
     use slimfaas_store::test_util::cluster::{StoreCluster, WAIT, enqueue};
+    use tokio::task::unconstrained;
 
     use super::*;
 
-    /// Has no namespaces, and fails to read the one named `unreadable`.
+    /// Has no namespaces, fails to read the one named `unreadable`, and never answers for `slow`.
     struct FaultyOrchestrator;
 
     impl Orchestrator for FaultyOrchestrator {
@@ -305,6 +295,7 @@ mod tests {
         ) -> OrchestratorFuture<'a, io::Result<bool>> {
             let result = match name {
                 "unreadable" => Err(io::Error::other("the API server has failed")),
+                "slow" => return Box::pin(std::future::pending::<io::Result<bool>>()),
                 _ => Ok(false),
             };
             Box::pin(std::future::ready(result))
@@ -332,11 +323,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_namespace_that_keeps_failing_delays_no_other() {
+    async fn a_slow_or_failing_namespace_delays_no_other() {
         let cluster = StoreCluster::of(&["a"]).await;
         let store = cluster.store("a");
-        let (sender, deletions) = broadcast::channel(2);
-        for (number, namespace) in [(1, "unreadable"), (2, "shop")] {
+        let (sender, deletions) = broadcast::channel(4);
+        for (number, namespace) in [(1, "unreadable"), (2, "slow"), (3, "shop")] {
             store_call(&store, number, namespace).await;
             assert_eq!(stored_calls(&store, namespace), 1);
             sender.send(deleted_now(namespace)).unwrap();
@@ -354,5 +345,25 @@ mod tests {
         }
 
         assert_eq!(stored_calls(&store, "unreadable"), 1);
+    }
+
+    #[tokio::test]
+    async fn deletions_beyond_the_limit_stay_in_their_channel() {
+        let cluster = StoreCluster::of(&["a"]).await;
+        let store = cluster.store("a");
+        store_call(&store, 1, "slow").await;
+        let (sender, deletions) = broadcast::channel(2 * PENDING_MAX);
+        for _ in 0..=PENDING_MAX {
+            sender.send(deleted_now("slow")).unwrap();
+        }
+
+        let mut purging = pin!(unconstrained(purge_all(
+            &store,
+            &FaultyOrchestrator,
+            deletions
+        )));
+        assert!(purging.as_mut().now_or_never().is_none());
+
+        assert_eq!(sender.len(), 1);
     }
 }

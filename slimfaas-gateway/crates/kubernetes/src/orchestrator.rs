@@ -227,6 +227,12 @@ impl Orchestrator for KubeOrchestrator {
             },
         );
 
+        instruments.observe(Arc::clone(&self.pod_addresses)).value(
+            "slimfaas_unknown_addresses",
+            "Remembered addresses that have called the gateway's cluster name without a known pod.",
+            |addresses| addresses.unknown.count(),
+        );
+
         let failures = Arc::clone(&self.watch_failures);
         instruments.observe(failures).total(
             "slimfaas_api_server_watch_failures_total",
@@ -302,7 +308,7 @@ impl CallerIndex for KubeOrchestrator {
             .with_pod(address, |pod| Tenant::of(&pod.namespace))
     }
 
-    fn unknown_since(&self, address: IpAddr, now: Instant) -> Instant {
+    fn record_unknown_call(&self, address: IpAddr, now: Instant) -> Instant {
         self.pod_addresses.unknown.record_call(address, now)
     }
 

@@ -109,7 +109,7 @@ pub trait CallerIndex: Send + Sync + 'static {
 
     /// Records a call from an address without a pod, and returns the time of its first one. The end
     /// of a pod with that address resets it.
-    fn unknown_since(&self, _address: IpAddr, now: Instant) -> Instant {
+    fn record_unknown_call(&self, _address: IpAddr, now: Instant) -> Instant {
         now
     }
 

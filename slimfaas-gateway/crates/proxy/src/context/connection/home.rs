@@ -94,7 +94,8 @@ impl Connection {
         }
 
         let now = clock::now();
-        now < gateway.callers.unknown_since(self.peer.ip(), now) + IDENTIFY_TIMEOUT
+        let first_call = gateway.callers.record_unknown_call(self.peer.ip(), now);
+        now < first_call + IDENTIFY_TIMEOUT
     }
 
     /// Returns the peer's home without waiting. A gateway of one namespace identifies no caller for

@@ -57,7 +57,7 @@ impl CallerIndex for StuckPod {
         Box::pin(std::future::ready(Caller::Outside))
     }
 
-    fn unknown_since(&self, _: IpAddr, now: Instant) -> Instant {
+    fn record_unknown_call(&self, _: IpAddr, now: Instant) -> Instant {
         *self.first_call.get_or_init(|| now)
     }
 

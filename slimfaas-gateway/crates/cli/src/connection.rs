@@ -126,6 +126,50 @@ impl LocalEndpoint {
 #[error("{0}")]
 pub(super) struct NotFound(pub(super) String);
 
+/// The thing that a request asks for, which does not exist if the response is 404.
+pub(super) struct RequestSubject {
+    description: String,
+    /// The function, group or job that it is or belongs to, as the user has named it.
+    name: Option<String>,
+    remedy: &'static str,
+}
+
+impl RequestSubject {
+    pub(super) fn new(description: impl Into<String>, name: Option<&str>) -> Self {
+        Self {
+            description: description.into(),
+            name: name.map(str::to_owned),
+            remedy: "see `slimfaas status`",
+        }
+    }
+
+    /// Narrows the subject to a part of it, such as "a replica".
+    pub(super) fn part(self, part: &str) -> Self {
+        let description = format!("{part} of {}", self.description);
+        Self {
+            description,
+            ..self
+        }
+    }
+
+    pub(super) fn with_remedy(self, remedy: &'static str) -> Self {
+        Self { remedy, ..self }
+    }
+
+    /// Returns a suffix on the namespace of the name. The selected `scope` is known to be served.
+    fn namespace_hint(&self, scope: Option<&str>) -> &'static str {
+        let Some(name) = &self.name else {
+            return "";
+        };
+        match name.rsplit_once('.') {
+            Some((_, namespace)) if Some(namespace) != scope => {
+                "; its namespace must have opted in, as by the label slimfaas.io/served-by=default"
+            }
+            _ => "; in another namespace, its name is NAME.NAMESPACE",
+        }
+    }
+}
+
 /// The place at which the options look for a gateway.
 pub(super) enum GatewayLocation {
     Url(Uri),
@@ -244,7 +288,6 @@ pub(super) fn encoded(name: &str) -> impl std::fmt::Display {
     utf8_percent_encode(name, RESERVED)
 }
 
-/// In all requests, `subject` names what does not exist if the response is 404.
 impl GatewayConnection {
     /// Returns a connection for a test that sends no request to a gateway.
     #[cfg(all(test, feature = "kubernetes"))]
@@ -275,7 +318,11 @@ impl GatewayConnection {
         }
     }
 
-    pub(super) async fn get<T: DeserializeOwned>(&self, path: &str, subject: &str) -> Result<T> {
+    pub(super) async fn get<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        subject: &RequestSubject,
+    ) -> Result<T> {
         self.send(Method::GET, path, subject).await
     }
 
@@ -284,7 +331,7 @@ impl GatewayConnection {
         &self,
         method: Method,
         path: &str,
-        subject: &str,
+        subject: &RequestSubject,
     ) -> Result<T> {
         let response = self.open(method, path, Bytes::new(), subject).await?;
         read_model(response).await
@@ -295,7 +342,7 @@ impl GatewayConnection {
         &self,
         path: &str,
         body: &impl Serialize,
-        subject: &str,
+        subject: &RequestSubject,
     ) -> Result<T> {
         let json = serde_json::to_vec(body)?;
         let response = self.open(Method::POST, path, json.into(), subject).await?;
@@ -303,7 +350,7 @@ impl GatewayConnection {
     }
 
     /// Copies a response to standard output as it arrives.
-    pub(super) async fn copy_to_stdout(&self, path: &str, subject: &str) -> Result<()> {
+    pub(super) async fn copy_to_stdout(&self, path: &str, subject: &RequestSubject) -> Result<()> {
         let mut response = self.open(Method::GET, path, Bytes::new(), subject).await?;
         let interrupted = "the output was interrupted; run the command again";
         while let Some(chunk) = response.chunk().await.context(interrupted)? {
@@ -315,9 +362,8 @@ impl GatewayConnection {
     /// Parses the first event of the status stream.
     pub(super) async fn first_status_event<T: DeserializeOwned>(&self) -> Result<T> {
         let path = "/status-functions-stream";
-        let mut response = self
-            .open(Method::GET, path, Bytes::new(), "the status")
-            .await?;
+        let subject = RequestSubject::new("the status", None);
+        let mut response = self.open(Method::GET, path, Bytes::new(), &subject).await?;
 
         let mut buffer = Vec::new();
         while buffer.len() < BODY_BYTES_MAX {
@@ -357,7 +403,7 @@ impl GatewayConnection {
         method: Method,
         path: &str,
         body: Bytes,
-        subject: &str,
+        subject: &RequestSubject,
     ) -> Result<OpenResponse> {
         let mut response = self.exchange(method, path, body).await?;
         let status = response.status;
@@ -365,7 +411,7 @@ impl GatewayConnection {
             return Ok(response);
         }
         if status == StatusCode::NOT_FOUND {
-            bail!(NotFound(self.explain_not_found(path, subject)));
+            bail!(NotFound(self.explain_not_found(subject)));
         }
 
         let problem = response.bytes(BODY_BYTES_MAX).await?;
@@ -405,46 +451,16 @@ impl GatewayConnection {
     }
 
     /// Explains a 404, which the gateway also sends to callers without permission.
-    fn explain_not_found(&self, path: &str, subject: &str) -> String {
+    fn explain_not_found(&self, subject: &RequestSubject) -> String {
         let name = &self.name;
+        let missing = format!("{} does not exist at {name}", subject.description);
         if self.token.is_none() {
-            let advice = self.token_advice();
-            return format!("{advice}; or {subject} does not exist at {name}");
+            return format!("{}; or {missing}", self.token_advice());
         }
 
-        let remedy = if path.starts_with("/job") {
-            "see `slimfaas job`"
-        } else if path.contains("/elements/") {
-            "it may have succeeded and left the queue, see the function's log"
-        } else {
-            "see `slimfaas status`"
-        };
-        let hint = namespace_hint(path, self.scope());
-        format!(
-            "{subject} does not exist at {name}, or the token does not allow this; {remedy}{hint}"
-        )
-    }
-}
-
-/// Returns a suffix on the namespace of the function, group or job that `path` names, if any. A name
-/// in the selected `scope` is known to be in a served namespace.
-fn namespace_hint(path: &str, scope: Option<&str>) -> &'static str {
-    let mut segments = path.split(['/', '?']).skip(1);
-    let (Some(route), Some(name)) = (segments.next(), segments.next()) else {
-        return "";
-    };
-    let takes_name = matches!(route, "async-functions" | "job" | "job-schedules")
-        || route.ends_with("-function")
-        || route.ends_with("-group");
-    if !takes_name {
-        return "";
-    }
-
-    match name.rsplit_once('.') {
-        Some((_, namespace)) if Some(namespace) != scope => {
-            "; its namespace must have opted in, as by the label slimfaas.io/served-by=default"
-        }
-        _ => "; in another namespace, its name is NAME.NAMESPACE",
+        let remedy = subject.remedy;
+        let hint = subject.namespace_hint(self.scope());
+        format!("{missing}, or the token does not allow this; {remedy}{hint}")
     }
 }
 
@@ -501,16 +517,19 @@ mod tests {
 
     #[test]
     fn an_unknown_name_gets_the_hint_that_it_has_not_followed() {
-        for (path, scope, expected) in [
-            ("/status-group/pay", None, "NAME.NAMESPACE"),
-            ("/async-functions/hook/dead-letters", None, "NAME.NAMESPACE"),
-            ("/wake-group/pay.shop", Some("shop"), "NAME.NAMESPACE"),
-            ("/status-group/pay.bank", None, "served-by=default"),
-            ("/job/import.bank", Some("shop"), "served-by=default"),
+        for (name, scope, expected) in [
+            ("pay", None, "NAME.NAMESPACE"),
+            ("pay", Some("shop"), "NAME.NAMESPACE"),
+            ("pay.shop", Some("shop"), "NAME.NAMESPACE"),
+            ("pay.bank", None, "served-by=default"),
+            ("pay.bank", Some("shop"), "served-by=default"),
         ] {
-            let hint = namespace_hint(path, scope);
-            assert!(hint.ends_with(expected), "{path}: {hint}");
+            let subject = RequestSubject::new("the function", Some(name)).part("a replica");
+            let hint = subject.namespace_hint(scope);
+            assert!(hint.ends_with(expected), "{name}: {hint}");
         }
-        assert_eq!(namespace_hint("/status-functions", None), "");
+
+        let unnamed = RequestSubject::new("the status", None);
+        assert_eq!(unnamed.namespace_hint(None), "");
     }
 }

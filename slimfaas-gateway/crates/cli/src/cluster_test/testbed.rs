@@ -28,7 +28,7 @@ use super::plan::{TestPlan, TestWorkload, WorkloadRole};
 use super::symptom::Symptom;
 use super::tunnel::{CallTarget, ClientTunnel};
 use crate::cluster::{AGENTS, resource};
-use crate::connection::{GatewayConnection, NotFound};
+use crate::connection::{GatewayConnection, NotFound, RequestSubject};
 use crate::output::{note, printable};
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -204,13 +204,15 @@ impl Testbed {
     pub(super) async fn status(&self, workload: &TestWorkload) -> StepResult<FunctionStatus> {
         let name = workload.qualified_name();
         let path = format!("/status-function/{name}");
-        self.gateway.get(&path, &name).await.map_err(no_status)
+        let subject = RequestSubject::new(name, None);
+        self.gateway.get(&path, &subject).await.map_err(no_status)
     }
 
     pub(super) async fn history(&self, workload: &TestWorkload) -> StepResult<FunctionHistory> {
         let name = workload.qualified_name();
         let path = format!("/status-function/{name}/history");
-        self.gateway.get(&path, &name).await.map_err(no_status)
+        let subject = RequestSubject::new(name, None);
+        self.gateway.get(&path, &subject).await.map_err(no_status)
     }
 
     /// Collects as much evidence about a workload as can be read.
@@ -315,7 +317,7 @@ impl Testbed {
         let path = format!("/async-functions/{name}/clients");
         match self
             .gateway
-            .send::<ChangedCount>(Method::DELETE, &path, &name)
+            .send::<ChangedCount>(Method::DELETE, &path, &RequestSubject::new(&name, None))
             .await
         {
             Err(error) if !error.is::<NotFound>() => Err(error.context(format!(

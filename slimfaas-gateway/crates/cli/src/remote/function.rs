@@ -4,7 +4,7 @@ use anyhow::{Result, bail};
 use clap::Args;
 use slimfaas_api::group::GroupOverview;
 
-use crate::connection::{GatewayConnection, NotFound, encoded};
+use crate::connection::{GatewayConnection, NotFound, RequestSubject, encoded};
 use crate::output::printable;
 
 #[derive(Args)]
@@ -36,8 +36,9 @@ pub(crate) struct LogArguments {
 
 impl FunctionName {
     /// Names the function in an error message.
-    pub(super) fn subject(&self) -> String {
-        format!("function {:?}", self.function)
+    pub(super) fn subject(&self) -> RequestSubject {
+        let name = self.function.as_str();
+        RequestSubject::new(format!("function {name:?}"), Some(name))
     }
 }
 
@@ -64,7 +65,7 @@ pub(super) async fn print_logs(
         path += &format!("&container={}", encoded(container));
     }
 
-    let subject = format!("a replica of {}", name.subject());
+    let subject = name.subject().part("a replica");
     let result = gateway.copy_to_stdout(&path, &subject).await;
 
     // The other commands accept a group too.

@@ -7,7 +7,7 @@ use serde::Serialize;
 use slimfaas_api::jobs::{CreatedId, JobStatus, RunRow, RunStatus, ScheduleRow};
 use slimfaas_model::job::{RunRequest, ScheduleRequest};
 
-use crate::connection::{GatewayConnection, encoded};
+use crate::connection::{GatewayConnection, RequestSubject, encoded};
 use crate::output::{OutputOptions, cell};
 use crate::received::Received;
 
@@ -93,8 +93,9 @@ struct JobItem {
 
 impl JobName {
     /// Names the job in an error message.
-    fn subject(&self) -> String {
-        format!("job {:?}", self.job)
+    fn subject(&self) -> RequestSubject {
+        let name = self.job.as_str();
+        RequestSubject::new(format!("job {name:?}"), Some(name)).with_remedy("see `slimfaas job`")
     }
 }
 
@@ -105,8 +106,9 @@ impl JobItem {
     }
 
     /// Names the run or schedule in an error message.
-    fn subject(&self, collection: JobCollection) -> String {
-        format!("{} {} of {}", collection.noun, self.id, self.name.subject())
+    fn subject(&self, collection: JobCollection) -> RequestSubject {
+        let item = format!("{} {}", collection.noun, self.id);
+        self.name.subject().part(&item)
     }
 }
 
@@ -145,7 +147,7 @@ pub(super) async fn run(
         }
         JobCommand::Logs { run, follow } => {
             let path = format!("{}/logs?follow={follow}", run.path(gateway, RUNS));
-            let subject = format!("the output of {}", run.subject(RUNS));
+            let subject = run.subject(RUNS).part("the output");
             gateway.copy_to_stdout(&path, &subject).await
         }
     }
@@ -166,8 +168,8 @@ struct JobClient<'a> {
 
 impl JobClient<'_> {
     async fn list_jobs(&self) -> Result<()> {
-        let mut jobs: Vec<Received<JobStatus>> =
-            self.gateway.get("/jobs/status", "the list of jobs").await?;
+        let subject = RequestSubject::new("the list of jobs", None);
+        let mut jobs: Vec<Received<JobStatus>> = self.gateway.get("/jobs/status", &subject).await?;
         if let Some(scope) = self.gateway.scope() {
             jobs.retain(|job| job.name.ends_with(&format!(".{scope}")));
         }

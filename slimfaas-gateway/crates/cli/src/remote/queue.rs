@@ -12,7 +12,7 @@ use slimfaas_model::net::client::ClientId;
 
 use super::function::FunctionName;
 use super::overview;
-use crate::connection::{GatewayConnection, encoded};
+use crate::connection::{GatewayConnection, RequestSubject, encoded};
 use crate::output::{OutputOptions, cell, format_bytes, printable, table};
 use crate::received::Received;
 
@@ -115,8 +115,10 @@ pub(super) async fn run(
         QueueCommand::Clients(name) => client.list_clients(&name).await,
         QueueCommand::Purge(arguments) => client.purge(&arguments).await,
         QueueCommand::Cancel(request) => {
-            let path = item_path("/elements", &request.id)?;
-            client.delete(&request.name, &path, "cancelled").await
+            let path = client.path(&request.name, &item_path("/elements", &request.id)?);
+            client
+                .change(Method::DELETE, &path, &request.subject(), "cancelled")
+                .await
         }
         QueueCommand::Replay(selection) => {
             let path = selection.path()? + "/replay";
@@ -126,6 +128,14 @@ pub(super) async fn run(
             let path = selection.path()?;
             client.delete(&selection.name, &path, "deleted").await
         }
+    }
+}
+
+impl RequestArguments {
+    /// Names the request in an error message.
+    fn subject(&self) -> RequestSubject {
+        let request = self.name.subject().part(&format!("request {}", self.id));
+        request.with_remedy("it may have succeeded and left the queue, see the function's log")
     }
 }
 
@@ -143,7 +153,7 @@ impl QueueClient<'_> {
     async fn show(&self, arguments: &RequestArguments) -> Result<()> {
         let RequestArguments { name, id } = arguments;
         let path = self.path(name, &format!("/elements/{}", encoded(id)));
-        let subject = format!("request {id} of {}", name.subject());
+        let subject = arguments.subject();
         let mut request: Received<QueuedRequestStatus> = self.gateway.get(&path, &subject).await?;
 
         // Only administrators may read the content of a dead letter. Others still see its attempts.
@@ -286,7 +296,7 @@ impl QueueClient<'_> {
         &self,
         method: Method,
         path: &str,
-        subject: &str,
+        subject: &RequestSubject,
         confirmation: &str,
     ) -> Result<()> {
         let count: Option<Received<ChangedCount>> =
@@ -300,8 +310,9 @@ impl QueueClient<'_> {
 }
 
 /// Names what may be missing if a change of requests gets 404.
-fn request_subject(name: &FunctionName) -> String {
-    format!("{} or that request", name.subject())
+fn request_subject(name: &FunctionName) -> RequestSubject {
+    let name = name.function.as_str();
+    RequestSubject::new(format!("function {name:?} or that request"), Some(name))
 }
 
 fn describe_all(requests: u64, dead: u64, results: u64, keys: u64) -> String {

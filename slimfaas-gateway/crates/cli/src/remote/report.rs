@@ -14,7 +14,9 @@ use slimfaas_api::report::{DAYS_MAX, GroupReport, ResourceHours, SavingsReport};
 use slimfaas_config::duration;
 use slimfaas_model::scaling::group::RunMode;
 
-use crate::connection::{GatewayConnection, GatewayLocation, GatewayOptions, encoded};
+use crate::connection::{
+    GatewayConnection, GatewayLocation, GatewayOptions, RequestSubject, encoded,
+};
 use crate::output::OutputOptions;
 
 const DAY_SECS: u64 = 24 * 60 * 60;
@@ -119,7 +121,8 @@ async fn fetch(gateway: &GatewayConnection, days: u64) -> Result<SavingsReport> 
     if let Some(namespace) = gateway.scope() {
         path += &format!("&namespace={}", encoded(namespace));
     }
-    gateway.get(&path, "the report").await
+    let subject = RequestSubject::new("the report", None);
+    gateway.get(&path, &subject).await
 }
 
 impl PricedHours {

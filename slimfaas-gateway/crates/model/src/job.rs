@@ -39,7 +39,7 @@ pub struct JobSpec {
     /// Prefixes of the URLs to which a run may report its end.
     pub callback_urls: Vec<CallbackUrl>,
     /// The command's last word if a run's first argument could be code, as after `sh -c` or `sh`.
-    pub last_option: Option<String>,
+    pub word_before_code: Option<String>,
     /// Retries of a failed run.
     pub backoff_limit: u32,
     /// Callers that may start runs.
@@ -73,7 +73,7 @@ impl Default for JobSpec {
             environments: Vec::new(),
             environments_whitelist: Vec::new(),
             callback_urls: Vec::new(),
-            last_option: None,
+            word_before_code: None,
             backoff_limit: 1,
             visibility: Visibility::Private,
             concurrency: 1,
@@ -86,7 +86,7 @@ impl Default for JobSpec {
 
 /// Returns the last word of a command, if it is an option that may take a value, or if the command
 /// leaves the choice of a script to its arguments.
-pub fn last_option(command: &[String]) -> Option<String> {
+pub fn word_before_code(command: &[String]) -> Option<String> {
     let last = command.last()?;
     let is_option = last.starts_with('-') && last != "--";
     (is_option || lacks_script(command)).then(|| last.clone())
@@ -365,7 +365,7 @@ mod tests {
     fn finds_commands_whose_arguments_could_be_code() {
         let check = |command: &str, expected: Option<&str>| {
             let words: Vec<String> = command.split_whitespace().map(str::to_owned).collect();
-            assert_eq!(last_option(&words).as_deref(), expected, "{command}");
+            assert_eq!(word_before_code(&words).as_deref(), expected, "{command}");
         };
 
         check("sh -c", Some("-c"));

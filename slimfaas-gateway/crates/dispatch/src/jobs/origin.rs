@@ -114,9 +114,9 @@ impl RunOrigin {
         }
 
         let has_arguments = run.args.as_ref().is_some_and(|args| !args.is_empty());
-        match &job.last_option {
-            Some(option) if requester == Requester::Outside && has_arguments => {
-                Err(RunRefusal::ValueOfOption(option.clone()))
+        match &job.word_before_code {
+            Some(word) if requester == Requester::Outside && has_arguments => {
+                Err(RunRefusal::ArgumentsCouldBeCode(word.clone()))
             }
             _ => Ok(()),
         }
@@ -208,14 +208,14 @@ mod tests {
         check(
             Outside,
             arguments,
-            |job| job.last_option = Some("-c".to_owned()),
+            |job| job.word_before_code = Some("-c".to_owned()),
             false,
         );
     }
 
     #[test]
     fn a_trailing_option_rejects_only_external_arguments() {
-        let add_option = |job: &mut JobSpec| job.last_option = Some("-c".to_owned());
+        let add_option = |job: &mut JobSpec| job.word_before_code = Some("-c".to_owned());
 
         check(Requester::Outside, r#"{"Args": ["a"]}"#, |_| {}, true);
         check(Requester::Outside, r#"{"Args": ["a"]}"#, add_option, false);

@@ -57,7 +57,7 @@ pub enum RunRefusal {
         "Args: this job's command ends with {0:?}, so that the first argument could be code: \
          callers from outside cannot set any"
     )]
-    ValueOfOption(String),
+    ArgumentsCouldBeCode(String),
     #[error(
         "Args, Environments: callers from outside cannot use \"$(\", because Kubernetes replaces \
          $(NAME) with a variable of the job, which may be a secret"
@@ -164,9 +164,9 @@ fn check_unchanged(job: &JobSpec, run: RunSpec) -> Result<RunSpec, RunRefusal> {
         return Err(RunRefusal::InsideOnly("DependsOn"));
     }
 
-    match &job.last_option {
-        Some(option) if run.args.as_ref().is_some_and(|args| !args.is_empty()) => {
-            Err(RunRefusal::ValueOfOption(option.clone()))
+    match &job.word_before_code {
+        Some(word) if run.args.as_ref().is_some_and(|args| !args.is_empty()) => {
+            Err(RunRefusal::ArgumentsCouldBeCode(word.clone()))
         }
         _ => Ok(run),
     }
@@ -558,14 +558,14 @@ mod tests {
     #[test]
     fn rejects_arguments_from_outside_that_a_shell_would_run() {
         let job = JobSpec {
-            last_option: Some("-c".to_owned()),
+            word_before_code: Some("-c".to_owned()),
             ..JobSpec::default()
         };
         let asking = |args: &[&str]| RunRequest {
             args: Some(args.iter().map(|arg| (*arg).to_owned()).collect()),
             ..RunRequest::default()
         };
-        let refused = Err(RunRefusal::ValueOfOption("-c".to_owned()));
+        let refused = Err(RunRefusal::ArgumentsCouldBeCode("-c".to_owned()));
         assert_eq!(resolve(&job, &asking(&["id"]), Requester::Outside), refused);
         assert!(resolve(&job, &asking(&[]), Requester::Outside).is_ok());
         assert!(resolve(&job, &asking(&["id"]), Requester::Inside).is_ok());

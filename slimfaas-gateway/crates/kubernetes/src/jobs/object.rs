@@ -17,8 +17,8 @@ use slimfaas_kube_objects::decode::Decode;
 use slimfaas_model::access::visibility::Visibility;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::job::{
-    EnvVar, FieldRef, JobSpec, KeyRef, ResourceFieldRef, Resources, RestartPolicy, last_option,
-    ticks,
+    EnvVar, FieldRef, JobSpec, KeyRef, ResourceFieldRef, Resources, RestartPolicy, ticks,
+    word_before_code,
 };
 use slimfaas_model::problem::Problem;
 use slimfaas_orchestrator::jobs::{JobDefinition, RunToStart};
@@ -135,7 +135,7 @@ fn read_spec(template: &KubeJobSpec, pod: &PodSpec, container: &Container) -> Jo
     JobSpec {
         image: container.image.clone().unwrap_or_default(),
         environments: variables.filter_map(read_variable).collect(),
-        last_option: container.command.as_deref().and_then(last_option),
+        word_before_code: container.command.as_deref().and_then(word_before_code),
         backoff_limit: unsigned(template.backoff_limit).unwrap_or(BACKOFF_LIMIT_DEFAULT),
         ttl_seconds: unsigned(template.ttl_seconds_after_finished).unwrap_or(TTL_SECONDS_DEFAULT),
         restart_policy,
@@ -458,18 +458,18 @@ mod tests {
         assert_eq!(spec.restart_policy.as_str(), "OnFailure");
         assert_eq!(variables, ["PLAIN", "SECRET", "NODE"]);
         assert_eq!(spec.resources.limits["cpu"], "400m");
-        assert_eq!(spec.last_option, None);
+        assert_eq!(spec.word_before_code, None);
     }
 
     #[test]
-    fn notes_the_last_option_of_the_command() {
+    fn notes_a_command_whose_arguments_could_be_code() {
         let mut shell = cron_job();
         let template = &mut shell["spec"]["jobTemplate"]["spec"]["template"];
         template["spec"]["containers"][0]["command"] = json!(["sh", "-c"]);
 
         let spec = read(shell).unwrap().job.spec;
 
-        assert_eq!(spec.last_option.as_deref(), Some("-c"));
+        assert_eq!(spec.word_before_code.as_deref(), Some("-c"));
     }
 
     #[test]

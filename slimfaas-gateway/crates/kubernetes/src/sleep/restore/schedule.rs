@@ -72,7 +72,7 @@ impl NamespaceProgress {
         self
     }
 
-    fn has_had_its_turn(&self) -> bool {
+    fn has_had_fair_share(&self) -> bool {
         self.complete_passes >= PASSES_MIN || self.time_used >= FAIR_TIME
     }
 
@@ -138,7 +138,7 @@ pub(super) async fn run<F: Future<Output = PassOutcome>>(
         if outcome.is_some() {
             namespace.complete_passes += 1;
         }
-        if namespace.has_had_its_turn() {
+        if namespace.has_had_fair_share() {
             left.starved.remove(&namespace.name);
         }
 

@@ -47,8 +47,8 @@ impl Queue {
     pub(super) fn peer_for_next(&self) -> Option<PeerRun> {
         let candidates = self.peers.iter().filter(|(_, peer)| !peer.is_draining);
         let (node, peer) = candidates.min_by_key(|&(&node, peer)| {
-            let has_had_its_turn = node <= self.meta.last_assigned;
-            (peer.running, has_had_its_turn, node)
+            let is_passed_in_round = node <= self.meta.last_assigned;
+            (peer.running, is_passed_in_round, node)
         })?;
         Some(PeerRun {
             node: *node,

@@ -86,17 +86,22 @@ pub(super) fn as_group(objects: Vec<Value>) -> CheckReport {
     examination.finish(&[])
 }
 
-/// Expects one finding with this text from a plain check, or none.
-#[track_caller]
-fn check(objects: &[&Value], expected: Option<&str>) {
-    let objects = objects.iter().copied().cloned().collect();
-    let report = Examination::new(
+/// Checks manifests that have only the groups that they declare.
+fn as_declared(objects: Vec<Value>) -> CheckReport {
+    Examination::new(
         objects,
         Origin::Manifests,
         "shop",
         NamespaceGroups::Declared,
     )
-    .finish(&[]);
+    .finish(&[])
+}
+
+/// Expects one finding with this text from a plain check, or none.
+#[track_caller]
+fn check(objects: &[&Value], expected: Option<&str>) {
+    let objects = objects.iter().copied().cloned().collect();
+    let report = as_declared(objects);
 
     match (&report.findings[..], expected) {
         ([], None) => {}
@@ -116,13 +121,7 @@ fn notes_the_setting_of_a_gitops_tool_once() {
         let managed = json!({"metadata": {"managedFields": [entry]}});
         let objects = ["web", "api"].map(|name| patched(function(name), managed.clone()));
 
-        let report = Examination::new(
-            objects.into(),
-            Origin::Manifests,
-            "shop",
-            NamespaceGroups::Declared,
-        )
-        .finish(&[]);
+        let report = as_declared(objects.into());
 
         let [finding] = &report.findings[..] else {
             panic!("{manager}: {:?}", report.findings);
@@ -712,13 +711,7 @@ fn advice_to_wake_by_a_service_names_the_option_that_the_gateway_lacks() {
     let web = on_pods(function("web"), "Port", "80");
     let objects = vec![gateway, web, service("web", "http")];
 
-    let report = Examination::new(
-        objects,
-        Origin::Manifests,
-        "shop",
-        NamespaceGroups::Declared,
-    )
-    .finish(&[]);
+    let report = as_declared(objects);
 
     let findings = format!("{:?}", report.findings);
     assert!(findings.contains("services.enabled and "), "{findings}");
@@ -1056,14 +1049,7 @@ fn a_service_whose_selector_has_a_typo_is_not_called_missing() {
     let service = patched(service("web", "http"), selector);
     let objects = vec![group, deployment("web", "serve"), service];
 
-    let examination = Examination::new(
-        objects,
-        Origin::Manifests,
-        "shop",
-        NamespaceGroups::Declared,
-    );
-
-    let findings = format!("{:?}", examination.finish(&[]).findings);
+    let findings = format!("{:?}", as_declared(objects).findings);
     assert!(findings.contains("correct the selector"), "{findings}");
 }
 
@@ -1116,13 +1102,7 @@ fn a_service_account_must_declare_what_its_gateways_serve() {
         });
 
         let objects = vec![gateway.clone(), account];
-        let examination = Examination::new(
-            objects,
-            Origin::Manifests,
-            "shop",
-            NamespaceGroups::Declared,
-        );
-        let mut findings = examination.finish(&[]).findings;
+        let mut findings = as_declared(objects).findings;
         findings.retain(|finding| finding.severity == Severity::Error);
 
         match (&findings[..], expected) {
@@ -1418,13 +1398,7 @@ fn names_gateways_and_functions_that_a_mesh_breaks() {
     check(&[&ambient, &private], Some("drops all its callers"));
 
     let gateway = workload("StatefulSet", "slimfaas", "slimfaas gateway");
-    let report = Examination::new(
-        vec![linkerd, gateway],
-        Origin::Manifests,
-        "shop",
-        NamespaceGroups::Declared,
-    );
-    let findings = report.finish(&[]).findings;
+    let findings = as_declared(vec![linkerd, gateway]).findings;
     let names_mesh = |finding: &Finding| finding.message.contains("get a Linkerd sidecar");
     assert!(findings.iter().any(names_mesh), "{findings:?}");
 }
@@ -1633,13 +1607,7 @@ fn stopped_function_with_claim() -> Value {
 #[test]
 fn a_function_that_stays_up_for_its_claim_is_no_error() {
     let objects = vec![stopped_function_with_claim()];
-    let report = Examination::new(
-        objects,
-        Origin::Manifests,
-        "shop",
-        NamespaceGroups::Declared,
-    )
-    .finish(&[]);
+    let report = as_declared(objects);
 
     let [finding] = &report.findings[..] else {
         panic!("{:?}", report.findings);
@@ -1751,14 +1719,7 @@ fn a_namespace_that_the_policy_selects_needs_no_group_of_its_own() {
         let labelled = patched(namespace(), json!({"metadata": {"labels": {"env": env}}}));
         let objects = vec![gateway.clone(), annotated(labelled, "Paused", "Up")];
 
-        let examination = Examination::new(
-            objects,
-            Origin::Manifests,
-            "shop",
-            NamespaceGroups::Declared,
-        );
-
-        let findings = format!("{:?}", examination.finish(&[]).findings);
+        let findings = format!("{:?}", as_declared(objects).findings);
         assert_eq!(
             findings.contains("without SlimFaas/Group"),
             is_reported,

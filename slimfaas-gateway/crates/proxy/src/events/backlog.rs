@@ -1,7 +1,7 @@
 //! Tracks the undelivered broadcast events of each replica. An event is admitted only if all its
-//! replicas have room or hang, so that none is dropped later for lack of it. A replica that is behind
-//! leaves the shared budgets to other events, and its largest publisher leaves room for the others,
-//! both in its backlog and among its concurrent deliveries.
+//! replicas have room or hang, so that none is dropped later for lack of it. The replicas of a
+//! subscriber together leave the shared budgets to other events. The largest publisher leaves room
+//! for the others, both in a replica's backlog and among its concurrent deliveries.
 //!
 //! An external address counts as a replica, and so does a function that is not serving.
 
@@ -41,9 +41,9 @@ impl EventUsage {
     }
 
     /// Returns whether a replica with this backlog has room for another event. One that is
-    /// behind may hold no more of the shared budgets than is `free`.
-    fn has_room(self, free: Self) -> bool {
-        let is_within_share = self.events <= free.events && self.kib <= free.kib;
+    /// behind has none if its `subscriber` holds more of the shared budgets than is `free`.
+    fn has_room(self, subscriber: Self, free: Self) -> bool {
+        let is_within_share = subscriber.events <= free.events && subscriber.kib <= free.kib;
         self.keeps_up() || (self.events < BACKLOG_MAX && is_within_share)
     }
 
@@ -130,20 +130,22 @@ struct Backlog {
 }
 
 impl Backlog {
-    /// Returns whether there is room for another event of `publisher`.
-    fn has_room(&self, publisher: Payer, free: EventUsage) -> bool {
+    /// Returns whether there is room for another event of `publisher`. `subscriber` is the usage of
+    /// all replicas together.
+    fn has_room(&self, publisher: Payer, subscriber: EventUsage, free: EventUsage) -> bool {
         let own = self.by_publisher.held(&publisher);
         if room(BACKLOG_MAX.saturating_sub(self.usage.events), own.events) == 0 {
             return false;
         }
-        if self.usage.has_room(free) {
+        if self.usage.has_room(subscriber, free) {
             return true;
         }
 
-        // The largest publisher may have used up the replica's share of the budgets alone.
+        // The largest publisher may have used up the subscriber's share of the budgets alone.
         let parts = self.by_publisher.iter().map(|(_, part)| part);
         let largest = parts.max_by_key(|part| (part.kib, part.events));
-        own.keeps_up() && (self.usage - largest.unwrap_or_default()).has_room(free)
+        let largest = largest.unwrap_or_default();
+        own.keeps_up() && (self.usage - largest).has_room(subscriber, free + largest)
     }
 
     fn add(&mut self, publisher: Payer, kib: usize) {
@@ -166,8 +168,8 @@ pub(super) struct EventBacklogs(Arc<Mutex<AllBacklogs>>);
 
 struct AllBacklogs {
     by_replica: HashMap<BacklogKey, Backlog>,
-    /// The number of events that some replica of each subscriber has yet to finish.
-    by_subscriber: Tally<SubscriberId, usize>,
+    /// The events that some replica of each subscriber has yet to finish.
+    by_subscriber: Tally<SubscriberId, EventUsage>,
     /// Here an event counts once. A publisher has one share for all the namespaces that it calls.
     by_publisher: Tally<IpAddr, EventUsage>,
     by_tenant: Tally<Option<Tenant>, EventUsage>,
@@ -196,7 +198,7 @@ impl EventBacklogs {
     /// Returns the number of events that are in delivery to a function.
     pub(super) fn events_of(&self, function: &FunctionId) -> usize {
         let subscriber = SubscriberId::Function(function.clone());
-        self.0.lock().by_subscriber.held(&subscriber)
+        self.0.lock().by_subscriber.held(&subscriber).events
     }
 
     /// Counts an event of `kib`, unless the publisher or its namespace exceeds its share of `free`.
@@ -263,6 +265,8 @@ impl Drop for CountedEvent {
 pub(super) struct PendingEvent {
     event: Rc<CountedEvent>,
     pub(super) subscriber: SubscriberId,
+    /// The usage of the subscriber before this event.
+    earlier_usage: EventUsage,
     /// A delivery to this subscriber has ended with another outcome than `gone`.
     pub(super) has_found_replica: Cell<bool>,
 }
@@ -270,10 +274,13 @@ pub(super) struct PendingEvent {
 impl PendingEvent {
     pub(super) fn new(event: &Rc<CountedEvent>, subscriber: SubscriberId) -> Rc<Self> {
         let mut all = event.backlogs.0.lock();
-        all.by_subscriber.add(subscriber.clone(), 1);
+        let earlier_usage = all.by_subscriber.held(&subscriber);
+        let usage = EventUsage::one(event.kib);
+        all.by_subscriber.add(subscriber.clone(), usage);
         Rc::new(Self {
             event: Rc::clone(event),
             subscriber,
+            earlier_usage,
             has_found_replica: Cell::new(false),
         })
     }
@@ -290,7 +297,7 @@ impl PendingEvent {
         let backlog = all.by_replica.entry(key.clone()).or_default();
 
         let may_grow = has_connections || backlog.usage.keeps_up();
-        if may_grow && backlog.has_room(self.event.publisher, self.event.free) {
+        if may_grow && backlog.has_room(self.event.publisher, self.earlier_usage, self.event.free) {
             return Ok(BacklogEntry::new(&self.event, key, backlog));
         }
 
@@ -323,7 +330,8 @@ impl PendingEvent {
 impl Drop for PendingEvent {
     fn drop(&mut self) {
         let mut all = self.event.backlogs.0.lock();
-        all.by_subscriber.remove(&self.subscriber, 1);
+        let usage = EventUsage::one(self.event.kib);
+        all.by_subscriber.remove(&self.subscriber, usage);
     }
 }
 
@@ -418,7 +426,8 @@ mod tests {
             (usage(20, 50), usage(20, 49), false),
             (usage(CONCURRENCY_MAX - 1, 50), usage(0, 0), true),
         ] {
-            assert_eq!(backlog.has_room(free), expected, "{backlog:?} {free:?}");
+            let has_room = backlog.has_room(backlog, free);
+            assert_eq!(has_room, expected, "{backlog:?} {free:?}");
         }
     }
 
@@ -433,20 +442,20 @@ mod tests {
     fn the_largest_publisher_is_rejected_first() {
         for (kib, accepted) in [(1, 242), (50, 21)] {
             let mut backlog = Backlog::default();
-            while backlog.has_room(publisher(1), PLENTY) {
+            while backlog.has_room(publisher(1), backlog.usage, PLENTY) {
                 backlog.add(publisher(1), kib);
             }
 
             assert_eq!(backlog.usage.events, accepted);
-            assert!(backlog.has_room(publisher(2), PLENTY));
+            assert!(backlog.has_room(publisher(2), backlog.usage, PLENTY));
         }
     }
 
     #[test]
-    fn many_publishers_stay_within_the_share_of_their_replica() {
+    fn many_publishers_stay_within_the_share_of_their_subscriber() {
         let mut backlog = Backlog::default();
         for number in 0..BACKLOG_MAX {
-            if backlog.has_room(publisher(number), PLENTY) {
+            if backlog.has_room(publisher(number), backlog.usage, PLENTY) {
                 backlog.add(publisher(number), 50);
             }
         }
@@ -520,6 +529,32 @@ mod tests {
             assert_eq!(refusal(&backlogs, 3), None);
             unfinished.push(entries);
         }
+    }
+
+    #[test]
+    fn replicas_with_different_events_have_one_share_together() {
+        let backlogs = EventBacklogs::new(1);
+        let try_publish = |replica: u64, held: usize| {
+            let free = EventUsage {
+                events: 1024 - held,
+                kib: 1 << 20,
+            };
+            let event = backlogs.admit(publisher(1), 1, free);
+            let event = event.expect("the publisher has room for other subscribers");
+            let pending = PendingEvent::new(&event, SubscriberId::Function(orders()));
+            let entry = pending.try_enter(Some(replica), true).ok()?;
+            Some((pending, entry))
+        };
+
+        let mut unfinished = Vec::new();
+        for replica in 0..8 {
+            while let Some(delivery) = try_publish(replica, unfinished.len()) {
+                unfinished.push(delivery);
+            }
+        }
+
+        // Two replicas fill half of the namespace's 911. The others get events while they keep up.
+        assert_eq!(unfinished.len(), 456 + 6 * CONCURRENCY_MAX);
     }
 
     #[test]

@@ -19,7 +19,11 @@ const NO_TOKEN_EXISTS: &str = "\
     there is no valid token yet: put one of at least 32 characters into the file that \
     SlimFaas__AdminTokenFile names; on Kubernetes, the gateway's log says why it cannot use the \
     Secret slimfaas-admin";
-const BUTTON_HINT: &str = ", and a browser gets a page with a button that starts it";
+const OFF_PERIOD: &str = "\
+    the application is off by its schedule: its owner can start it with `slimfaas wake`";
+const ON_CLICK_PERIOD: &str = "\
+    the application is asleep in an OnClick period of its schedule: a browser gets a page with a \
+    button that starts it, and its owner can run `slimfaas wake`";
 
 /// `Retry-After` for a failure that the next request may not encounter.
 const TRANSIENT_SECS: u64 = 1;
@@ -229,10 +233,7 @@ pub enum Rejection {
     #[error("the function is stopped: remove the annotation SlimFaas/Paused to resume it")]
     Paused,
     /// The function's schedule lets no call wake it at this time.
-    #[error(
-        "the application is off by its schedule: its owner can start it with `slimfaas wake`{}",
-        if *.awaits_click { BUTTON_HINT } else { "" }
-    )]
+    #[error("{}", if *.awaits_click { ON_CLICK_PERIOD } else { OFF_PERIOD })]
     ScheduledOff {
         /// A visitor can start the function too.
         awaits_click: bool,
@@ -620,7 +621,9 @@ mod tests {
 
             let rejection = Rejection::scheduled_off(calendar, DateTime::UNIX_EPOCH);
 
-            assert_eq!(rejection.to_string().contains("button"), has_button);
+            let text = rejection.to_string();
+            assert_eq!(text.contains("button"), has_button);
+            assert_eq!(text.contains("is off"), mode == WakeMode::Off, "{text}");
             let response = rejection.into_response::<Bytes>();
             assert_eq!(response.headers()[header::RETRY_AFTER], retry_after);
         }

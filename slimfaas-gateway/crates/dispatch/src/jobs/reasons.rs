@@ -8,7 +8,7 @@ use slimfaas_model::id::RunId;
 use slimfaas_model::spec::Dependency;
 use slimfaas_orchestrator::jobs::RunName;
 use slimfaas_orchestrator::seen_runs::{SeenRun, SeenRuns};
-use slimfaas_registry::decision::RequestHold;
+use slimfaas_registry::decision::{Decision, RequestHold};
 use slimfaas_store::state::jobs::plan::{JobsView, RunPhase};
 
 use super::handle::Jobs;
@@ -51,9 +51,9 @@ fn failure_of(jobs: &Jobs, job: &FunctionId, name: &str) -> Option<String> {
         RunDependency::NotReady => {
             let id = FunctionId::new(&job.namespace, name);
             if let Some(function) = jobs.registry.view().function(&id)
-                && function.live.decision().is_off()
+                && let Some(cause) = stop_by_schedule(&function.live.decision())
             {
-                return Some(format!("a dependency is off by its schedule: {name}"));
+                return Some(format!("a dependency is {cause}: {name}"));
             }
 
             let failure = jobs.orchestrator.start_failure(&id)?;
@@ -65,6 +65,17 @@ fn failure_of(jobs: &Jobs, job: &FunctionId, name: &str) -> Option<String> {
         RunDependency::Absent => Some(format!(
             "a dependency does not exist: {name:?}; deploy it, or correct DependsOn"
         )),
+    }
+}
+
+/// Describes the period that keeps a function stopped, if there is one.
+fn stop_by_schedule(decision: &Decision) -> Option<&'static str> {
+    if decision.awaits_click() {
+        Some("asleep in an OnClick period of its schedule")
+    } else if decision.is_off() {
+        Some("off by its schedule")
+    } else {
+        None
     }
 }
 
@@ -146,7 +157,25 @@ fn cause_of(reason: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use slimfaas_model::scaling::schedule::{CalendarState, WakeMode};
+
     use super::*;
+
+    #[test]
+    fn names_the_period_that_keeps_a_dependency_stopped() {
+        let on_click = "asleep in an OnClick period of its schedule";
+        for (mode, expected) in [
+            (WakeMode::OnDemand, None),
+            (WakeMode::OnClick, Some(on_click)),
+            (WakeMode::Off, Some("off by its schedule")),
+        ] {
+            let decision = Decision {
+                calendar: CalendarState { mode, until: None },
+                ..Decision::default()
+            };
+            assert_eq!(stop_by_schedule(&decision), expected);
+        }
+    }
 
     #[test]
     fn attempts_share_their_cause() {

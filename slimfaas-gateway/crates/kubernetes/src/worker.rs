@@ -1019,7 +1019,7 @@ fn concerns_pod(change: &Change) -> bool {
 fn deserves_event(conflict: &Conflict) -> bool {
     let is_about_services = matches!(
         conflict,
-        Conflict::NoService | Conflict::NoEligibleService { .. }
+        Conflict::NoService | Conflict::GroupUnreachable | Conflict::NoEligibleService { .. }
     );
     !is_about_services && !conflict.has_own_status()
 }
@@ -1035,6 +1035,13 @@ fn ordinal(pod_name: &str) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_service_that_may_be_yet_to_come_causes_no_event() {
+        assert!(!deserves_event(&Conflict::NoService));
+        assert!(!deserves_event(&Conflict::GroupUnreachable));
+        assert!(deserves_event(&Conflict::GroupNeedsServices));
+    }
 
     #[test]
     fn ordinals_of_pods() {

@@ -8,8 +8,10 @@ use parking_lot::Mutex;
 use slimfaas_config::plural::counted;
 use slimfaas_model::failure::StartFailure;
 use slimfaas_model::function::FunctionId;
+use slimfaas_model::plan::Conflict;
 use slimfaas_model::problem::Problem;
 use slimfaas_model::share::{Headroom, Share};
+use slimfaas_model::spec::FunctionSpec;
 use slimfaas_orchestrator::Scaling;
 use tokio::sync::Notify;
 
@@ -34,6 +36,34 @@ pub(crate) struct EventQueue {
 pub(crate) struct QueuedEvent {
     pub(crate) about: ObjectReference,
     pub(crate) event: Event,
+}
+
+/// A problem of a workload, with the reason of its Event.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) struct ProblemEvent {
+    reason: &'static str,
+    pub(crate) problem: Problem,
+}
+
+impl ProblemEvent {
+    pub(crate) fn invalid(problem: Problem) -> Self {
+        Self {
+            reason: "InvalidConfiguration",
+            problem,
+        }
+    }
+
+    /// Describes a conflict of the function with this `spec`. Withholding consent is no mistake.
+    pub(crate) fn of_conflict(conflict: &Conflict, spec: &FunctionSpec) -> Self {
+        let problem = conflict.to_problem_for(spec);
+        if !conflict.lacks_consent() {
+            return Self::invalid(problem);
+        }
+        Self {
+            reason: "NotSafeToStop",
+            problem,
+        }
+    }
 }
 
 impl EventQueue {
@@ -165,12 +195,13 @@ impl EventQueue {
         );
     }
 
-    pub(crate) fn problem(&self, about: ObjectReference, problem: &Problem) {
+    pub(crate) fn problem(&self, about: ObjectReference, event: &ProblemEvent) {
+        let problem = &event.problem;
         let action = format!("Read {} {}", problem.key, problem.message);
         self.send(
             about,
             EventType::Warning,
-            "InvalidConfiguration",
+            event.reason,
             action,
             problem.to_string(),
         );
@@ -219,6 +250,23 @@ mod tests {
         assert_eq!(shortened("short".to_owned(), 5), "short");
         assert!(shortened("x".repeat(5000), NOTE_MAX).len() < 1024);
         assert!(shortened("x".repeat(5000), ACTION_MAX).len() < 128);
+    }
+
+    #[test]
+    fn missing_consent_is_not_an_invalid_configuration() {
+        let spec = FunctionSpec::default();
+        let of_conflict = |conflict: Conflict| ProblemEvent::of_conflict(&conflict, &spec);
+        let typo = Problem::new("SlimFaas/SafeToStop", "expected true or false");
+
+        for (event, expected) in [
+            (of_conflict(Conflict::MayBeCluster), "NotSafeToStop"),
+            (of_conflict(Conflict::HostPort), "InvalidConfiguration"),
+            (ProblemEvent::invalid(typo), "InvalidConfiguration"),
+        ] {
+            let queue = EventQueue::default();
+            queue.problem(ObjectReference::default(), &event);
+            assert_eq!(queue.pop().unwrap().event.reason, expected);
+        }
     }
 
     #[test]

@@ -38,6 +38,7 @@ use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
 use self::changes::{Change, NamespaceFacts, StartEventChange, WatchedKind};
+use crate::events::ProblemEvent;
 use crate::first_lists::FirstLists;
 use crate::freezing::resizer;
 use crate::freezing::resizer::Resizer;
@@ -81,7 +82,7 @@ struct KubeWorker {
     tasks: JoinSet<()>,
     probes: RunningProbes,
     /// Problems that were already published as Events, by workload.
-    announced: BTreeMap<Uid, Vec<Problem>>,
+    announced: BTreeMap<Uid, Vec<ProblemEvent>>,
     /// The Namespaces that are being deleted, served or not. One that vanishes without this step may
     /// have been lost in a restore of etcd.
     terminating_namespaces: BTreeMap<Uid, Arc<str>>,
@@ -835,30 +836,36 @@ impl KubeWorker {
 
     /// Logs the new problems of the workloads with this name, and creates Events for them.
     fn announce_problems(&mut self, id: &FunctionId) {
-        let mut function_problems = self.conflicts_to_announce(id);
-        function_problems.extend(self.kube.registry.host_problems(id));
+        let mut function_events = self.conflicts_to_announce(id);
+        for problem in self.kube.registry.host_problems(id) {
+            function_events.push(ProblemEvent::invalid(problem));
+        }
 
         let index = self.kube.index();
-        function_problems.extend(index.exclusion_problems(id));
+        for problem in index.exclusion_problems(id) {
+            function_events.push(ProblemEvent::invalid(problem));
+        }
         let function_uid = index
             .workloads
             .function_workload(id)
             .map(|workload| &workload.uid);
-        for (workload, mut problems) in index.workloads.problems(id) {
+        for (workload, problems) in index.workloads.problems(id) {
+            let mut events: Vec<_> = problems.into_iter().map(ProblemEvent::invalid).collect();
             if Some(&workload.uid) == function_uid {
-                problems.extend_from_slice(&function_problems);
+                events.extend_from_slice(&function_events);
             }
 
             let announced = self.announced.entry(Uid::clone(&workload.uid)).or_default();
-            for problem in problems.iter().filter(|new| !announced.contains(new)) {
+            for event in events.iter().filter(|new| !announced.contains(new)) {
+                let problem = &event.problem;
                 tracing::warn!(function = %id, key = problem.key, "{}", problem.message);
-                self.kube.events.problem(workload.reference(), problem);
+                self.kube.events.problem(workload.reference(), event);
             }
-            *announced = problems;
+            *announced = events;
         }
     }
 
-    fn conflicts_to_announce(&self, id: &FunctionId) -> Vec<Problem> {
+    fn conflicts_to_announce(&self, id: &FunctionId) -> Vec<ProblemEvent> {
         let view = self.kube.registry.view();
         let Some(function) = view.function(id) else {
             return Vec::new();
@@ -867,7 +874,7 @@ impl KubeWorker {
         let conflicts = function.plan.conflicts.iter();
         conflicts
             .filter(|conflict| deserves_event(conflict))
-            .map(|conflict| conflict.to_problem_for(&function.spec))
+            .map(|conflict| ProblemEvent::of_conflict(conflict, &function.spec))
             .collect()
     }
 

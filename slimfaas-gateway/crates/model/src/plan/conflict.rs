@@ -7,6 +7,7 @@ use crate::problem::Problem;
 use crate::spec::FunctionSpec;
 
 const WAKE_ON_SERVICE: &str = "SlimFaas/WakeOnService";
+const SAFE_TO_STOP: &str = "SlimFaas/SafeToStop";
 
 /// A feature that a function asks for, and does not get.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -211,10 +212,15 @@ impl Conflict {
             | Self::MayBeCluster
             | Self::ExclusiveClaim
             | Self::CalledByApiServer(_)
-            | Self::BehindApiExtension(_) => "SlimFaas/SafeToStop",
+            | Self::BehindApiExtension(_) => SAFE_TO_STOP,
             Self::Operated(_) | Self::OversizedObject(_) => "SlimFaas/Group",
             Self::Mesh { annotation, .. } => annotation,
         }
+    }
+
+    /// Returns whether the owner's consent to a stop would end the conflict.
+    pub fn lacks_consent(&self) -> bool {
+        self.annotation() == SAFE_TO_STOP
     }
 
     /// Describes the conflict as a problem of its annotation.

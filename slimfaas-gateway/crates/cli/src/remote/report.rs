@@ -303,6 +303,27 @@ mod tests {
     }
 
     #[test]
+    fn only_a_called_dry_run_with_an_obstacle_could_free_more() {
+        for (mode, was_called, obstacle, expected) in [
+            (RunMode::Dry, true, Some("db stays up"), true),
+            (RunMode::Dry, true, None, false),
+            (RunMode::Dry, false, Some("db stays up"), false),
+            (RunMode::Real, true, Some("db stays up"), false),
+        ] {
+            let shop = GroupReport {
+                was_called,
+                obstacle: obstacle.map(str::to_owned),
+                ..group("shop", mode, 0, 24)
+            };
+
+            let text = text::render(&report(vec![shop], None), &arguments(None));
+
+            let has_potential = text.contains("up to 1.0 CPUs and 2.0 GiB more.");
+            assert_eq!(has_potential, expected, "{text}");
+        }
+    }
+
+    #[test]
     fn text_names_an_unread_namespace_with_or_without_groups() {
         for mut output in [fleet(), report(Vec::new(), None)] {
             output.savings.unread_namespaces = vec![slimfaas_api::report::UnreadNamespace {

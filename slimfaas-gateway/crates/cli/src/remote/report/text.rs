@@ -30,7 +30,7 @@ pub(super) fn render(report: &ReportOutput, arguments: &ReportArguments) -> Stri
         return unread + NO_GROUPS;
     }
 
-    let mut sections = vec![summary(report)];
+    let mut sections = vec![summary(report, arguments)];
     let (called, uncalled): (Vec<_>, Vec<_>) = groups.iter().partition(|group| group.was_called);
     if !called.is_empty() {
         sections.push(group_table(&called, arguments));
@@ -60,7 +60,7 @@ pub(super) fn render(report: &ReportOutput, arguments: &ReportArguments) -> Stri
 }
 
 /// Says what sleep frees on average, and what it has freed so far.
-fn summary(report: &ReportOutput) -> String {
+fn summary(report: &ReportOutput, arguments: &ReportArguments) -> String {
     let totals = &report.totals;
     let all = [&totals.released, &totals.would_release, &totals.remaining];
     let requested_cpus: f64 = all.iter().map(|total| total.average_cpus).sum();
@@ -95,6 +95,10 @@ fn summary(report: &ReportOutput) -> String {
         }
     }
 
+    if let Some(line) = describe_potential(groups, arguments) {
+        wrap(&line, "", &mut text);
+    }
+
     // A group that has changed to a dry run keeps its real savings, and is not deleted.
     let past = &totals.released.hours;
     if has_real || deleted > 0 || past.cpu_hours + past.memory_gib_hours > 0.0 {
@@ -104,6 +108,27 @@ fn summary(report: &ReportOutput) -> String {
         text += "No group has been called yet, so there is no total.\n";
     }
     text
+}
+
+/// Says what the dry runs with an obstacle have not freed. That is only an upper limit of what its
+/// removal would save, since one cause can hide another.
+fn describe_potential(groups: &[GroupReport], arguments: &ReportArguments) -> Option<String> {
+    let mut remaining = PricedHours::default();
+    for group in groups {
+        if group.mode.is_dry() && group.was_called && group.obstacle.is_some() {
+            remaining.add(group.remaining, group.observed_seconds, arguments);
+        }
+    }
+    if remaining.hours.weight() == 0.0 {
+        return None;
+    }
+
+    Some(format!(
+        "Removing what is in their way would free up to {} CPUs and {} GiB more{}.",
+        amount(remaining.average_cpus),
+        amount(remaining.average_memory_gib),
+        monthly_suffix(&remaining),
+    ))
 }
 
 fn monthly_suffix(freed: &PricedHours) -> String {

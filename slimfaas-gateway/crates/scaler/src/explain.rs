@@ -141,6 +141,8 @@ pub struct ExplainInput<'a> {
     pub start_step: Option<&'static str>,
     /// Freeze state of the pods; `None` if freezing is not enabled.
     pub frozen: Option<FrozenPods>,
+    /// The kubelet keeps connecting to the pods, which thaws frozen ones.
+    pub has_recurring_probe: bool,
     /// The reason why the function's Services do not allow it to sleep.
     pub stop_blocker: Option<&'a StopBlocker>,
     /// Requests that wait for a replica or a slot.
@@ -556,11 +558,15 @@ impl ExplainInput<'_> {
     }
 
     fn frozen_text(&self) -> String {
-        let begin = "Frozen with its memory. Answers the next request within milliseconds.";
-        match self.reasons.as_ref().and_then(|reasons| reasons.stops_in) {
-            Some(left) => format!("{begin} Stops in {} unless called.", span(left)),
-            None => begin.to_owned(),
+        let mut text =
+            "Frozen with its memory. Answers the next request within milliseconds.".to_owned();
+        if let Some(left) = self.reasons.as_ref().and_then(|reasons| reasons.stops_in) {
+            text += &format!(" Stops in {} unless called.", span(left));
         }
+        if self.has_recurring_probe {
+            text += " Each readiness or liveness probe thaws it briefly, so its timers still fire.";
+        }
+        text
     }
 
     /// Explains why the pods will not be frozen although freezing is enabled.

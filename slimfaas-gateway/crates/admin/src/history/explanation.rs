@@ -128,6 +128,7 @@ impl History {
             replicas_ready: function.replicas_up(),
             start_step: function.live.start.reached().and_then(next_step),
             frozen: can_freeze.then(|| function.frozen_pods()),
+            has_recurring_probe: function.workload.has_recurring_probe,
             waiting: calls.waiting,
             stop_blocker: stop_blocker.filter(|_blocker| !sleeps_by_schedule()),
             is_draining: function.live.is_draining(),

@@ -19,6 +19,8 @@ pub struct Serving {
     pub answers_on: Option<u16>,
     /// Without a readiness probe, Kubernetes calls the pod ready before it listens.
     pub has_readiness_probe: bool,
+    /// The kubelet keeps connecting to some container of the pod, which thaws a frozen one.
+    pub has_recurring_probe: bool,
 }
 
 /// A probe that the gateway can run in the same way as the kubelet.
@@ -58,6 +60,7 @@ impl Serving {
         Self {
             checks,
             has_readiness_probe: readiness_probe.is_some(),
+            has_recurring_probe: running_containers(spec).any(has_recurring_probe),
             answers_on: http_probe.and_then(|probe| probed_port(probe, container)),
         }
     }
@@ -122,6 +125,15 @@ pub(crate) fn running_containers(spec: &PodSpec) -> impl Iterator<Item = &Contai
     spec.containers
         .iter()
         .chain(init.filter(|container| container.restart_policy.as_deref() == Some("Always")))
+}
+
+/// Returns whether a container has a readiness or liveness probe that connects to it.
+fn has_recurring_probe(container: &Container) -> bool {
+    let probes = [&container.readiness_probe, &container.liveness_probe];
+    probes
+        .into_iter()
+        .flatten()
+        .any(|probe| probe.exec.is_none())
 }
 
 /// Returns the longest time that a startup probe of the pod allows before the kubelet restarts its
@@ -227,6 +239,26 @@ mod tests {
         }]});
         let spec: PodSpec = decoded(&spec);
         Serving::of(&spec, &spec.containers[0]).checks
+    }
+
+    #[test]
+    fn readiness_and_liveness_probes_of_any_container_recur() {
+        let tcp = json!({"tcpSocket": {"port": 80}});
+        let exec = json!({"exec": {"command": ["true"]}});
+
+        for (kind, probe, expected) in [
+            ("readinessProbe", &tcp, true),
+            ("livenessProbe", &tcp, true),
+            ("livenessProbe", &exec, false),
+            ("startupProbe", &tcp, false),
+        ] {
+            let spec = json!({"containers": [{"name": "main"}, {"name": "proxy", kind: probe}]});
+            let spec: PodSpec = decoded(&spec);
+
+            let serving = Serving::of(&spec, &spec.containers[0]);
+
+            assert_eq!(serving.has_recurring_probe, expected, "{kind}");
+        }
     }
 
     #[test]

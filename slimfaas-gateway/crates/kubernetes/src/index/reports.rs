@@ -51,6 +51,10 @@ pub(super) fn report(index: &Index, id: &FunctionId) -> Option<FunctionReport> {
                 .pods
                 .of_workload(workload)
                 .any(TrackedPod::has_http_probe),
+            has_recurring_probe: index
+                .pods
+                .of_workload(workload)
+                .any(|pod| pod.facts.serving.has_recurring_probe),
             has_network_policies: index.policies.may_restrict(&id.namespace),
             lost_pods: thaws::lost_pods(&index.pods, workload, &parsed.spec),
             operated: operated_state(&index.pods, workload, parsed).map(Arc::new),

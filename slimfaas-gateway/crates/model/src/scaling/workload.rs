@@ -49,6 +49,8 @@ pub struct WorkloadState {
     pub wake_step: Option<WakeStep>,
     /// One of the probes that the gateway runs sends an HTTP request.
     pub has_http_probe: bool,
+    /// The kubelet keeps connecting to the pods, which thaws frozen ones.
+    pub has_recurring_probe: bool,
     /// The namespace has NetworkPolicies, or they cannot be read.
     pub has_network_policies: bool,
     /// Name of a Job of the member's group that has a running pod, or has just had one.

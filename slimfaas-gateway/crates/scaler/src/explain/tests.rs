@@ -55,6 +55,7 @@ fn function(requested: u32, ready: u32, decision: &Decision) -> ExplainInput<'_>
         wake: NextWake::default(),
         last_failure: None,
         frozen: None,
+        has_recurring_probe: false,
         stop_blocker: None,
         waiting: 0,
         queue: QueueSummary::default(),
@@ -411,6 +412,10 @@ fn says_that_it_is_frozen_or_why_not() {
     let text = "Frozen with its memory. Answers the next request within milliseconds. Stops in 2 h \
                 unless called.";
     check(&idle, Asleep, text);
+
+    idle.has_recurring_probe = true;
+    let thaws = "Each readiness or liveness probe thaws it briefly, so its timers still fire.";
+    check(&idle, Asleep, &format!("{text} {thaws}"));
 
     let call = decision(1, Reason::Call);
     let mut unfit = function(1, 1, &call);

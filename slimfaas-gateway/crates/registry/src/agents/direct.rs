@@ -243,6 +243,11 @@ impl DirectTraffic {
         remembered.len() < REMEMBERED_MEMBERS_MAX && remembered.insert(name)
     }
 
+    /// Returns the members that have connected since they started.
+    pub fn remembered_members(&self) -> BTreeSet<String> {
+        self.remembered_members.lock().clone()
+    }
+
     /// Forgets the remembered members that fail `is_running`, and returns the others.
     pub fn retain_members(&self, is_running: impl Fn(&str) -> bool) -> BTreeSet<String> {
         let mut remembered = self.remembered_members.lock();

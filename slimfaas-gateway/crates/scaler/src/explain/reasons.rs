@@ -1,6 +1,7 @@
 //! Words the reasons for which a function or a group is up. `slimfaas why`, the status, the
 //! history, Events and the report all take their sentences from here.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use slimfaas_model::example::{UseExample, UseState};
 use slimfaas_model::keep_up::KeepUpSetting;
 use slimfaas_model::plan::{Conflict, PreventedStop};
 use slimfaas_model::scaling::schedule::WakeMode;
-use slimfaas_model::spec::FunctionSpec;
+use slimfaas_model::spec::{Dependency, FunctionSpec, Pause};
 use slimfaas_platform::clock::Tick;
 use slimfaas_registry::decision::{
     Decision, Reason, ReasonEffect, ReasonScope, ReasonTerm, UpReason,
@@ -245,10 +246,11 @@ impl<'a> ReasonList<'a> {
     /// Lists the reasons of all `members`. Those that concern the whole group come first.
     pub fn of_group(members: &'a [Arc<Function>], now: ReadingTime) -> Self {
         let mut list = Self::of(members.iter().map(AsRef::as_ref), ListSubject::Group, now);
+        let staying = staying_members(members);
         list.has_only_staying_members = members
             .iter()
             .filter(|member| !member.workload.is_stopped_by_owner)
-            .all(|member| stays_up_when_idle(member));
+            .all(|member| staying.contains(&*member.id.name));
         list
     }
 
@@ -416,7 +418,54 @@ impl<'a> ReasonList<'a> {
     }
 }
 
-/// Returns whether a member is neither stopped nor frozen when its group is not in use.
+/// Names the members that are neither stopped nor frozen when their group is not in use: those
+/// with a reason of their own, and all that these call, since callers stop first.
+fn staying_members(members: &[Arc<Function>]) -> BTreeSet<&str> {
+    let mut unvisited: Vec<&str> = members
+        .iter()
+        .filter(|member| stays_up_when_idle(member))
+        .map(|member| &*member.id.name)
+        .collect();
+    if unvisited.is_empty() {
+        return BTreeSet::new();
+    }
+
+    let mut callees = BTreeMap::<String, Vec<&str>>::new();
+    for member in members {
+        for dependency in &member.spec.depends_on {
+            if let Dependency::Workload(name) = dependency {
+                let caller = member.id.name.to_string();
+                callees.entry(caller).or_default().push(name);
+            }
+        }
+        for caller in member.live.direct.remembered_members() {
+            callees.entry(caller).or_default().push(&member.id.name);
+        }
+    }
+
+    let waiting: BTreeSet<&str> = members
+        .iter()
+        .filter(|member| waits_for_callers(member))
+        .map(|member| &*member.id.name)
+        .collect();
+    let mut staying = BTreeSet::new();
+    while let Some(name) = unvisited.pop() {
+        if staying.insert(name) {
+            let called = callees.remove(name).unwrap_or_default();
+            unvisited.extend(called.into_iter().filter(|callee| waiting.contains(callee)));
+        }
+    }
+    staying
+}
+
+/// Returns whether a member keeps running for as long as one of its callers does.
+fn waits_for_callers(member: &Function) -> bool {
+    member.replicas_requested > 0
+        && !member.plan.sleep.freezes
+        && member.spec.pause != Some(Pause::Stopped)
+}
+
+/// Returns whether a member has a reason of its own to run when its group is not in use.
 fn stays_up_when_idle(member: &Function) -> bool {
     let keeps_pods = |up: &UpReason| {
         up.term == ReasonTerm::Indefinite

@@ -11,6 +11,7 @@ use slimfaas_model::spec::Pause;
 use slimfaas_registry::usage::QueueCounts;
 
 use super::*;
+use crate::explain::{ReadingTime, ReasonDetail, ReasonList};
 
 fn member(depends_on: &str) -> FunctionSpec {
     FunctionSpec {
@@ -385,6 +386,37 @@ async fn a_group_of_which_nothing_stops_is_not_asleep() {
     pass_seconds(200).await;
 
     running.check_group(GroupPhase::Idle, &["db", "web"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_group_is_promised_sleep_only_if_a_member_will_stop() {
+    for (is_db_called, phase, up) in [
+        (true, GroupPhase::Idle, &["api", "db", "web"][..]),
+        (false, GroupPhase::Asleep, &["api", "web"][..]),
+    ] {
+        let web = FunctionSpec {
+            replicas_min: 1,
+            ..member("api")
+        };
+        let running = start(&[("api", member("")), ("db", member("")), ("web", web)]);
+        running.become_ready(&["api", "db", "web"]).await;
+        if is_db_called {
+            running.connect_briefly("api", "db");
+        }
+        running.call("web");
+        pass_seconds(1).await;
+
+        let members = ["api", "db", "web"].map(|name| running.orchestrator.function(name));
+        let now = ReadingTime {
+            tick: Tick::of(clock::now()),
+            unix_millis: clock::unix_millis(),
+        };
+        let summary = ReasonList::of_group(&members, now).summarize(ReasonDetail::Requests);
+        assert_eq!(summary.unwrap().sleeps_in.is_none(), is_db_called);
+
+        pass_seconds(200).await;
+        running.check_group(phase, up);
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -19,7 +19,7 @@ use super::held_caller;
 use crate::context::connection::{CallerLookup, Connection, IDENTIFY_INTERVAL};
 
 /// Time for which an unidentified caller is looked up again.
-const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The caller of a function, as far as `OnClick` is concerned.
 enum CallerKind {

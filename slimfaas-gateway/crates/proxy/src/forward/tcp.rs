@@ -14,8 +14,9 @@ use slimfaas_registry::view::{Endpoint, Function};
 use tokio::io::{AsyncRead, AsyncWrite, split};
 use tokio_util::io::InspectReader;
 
+use super::waking_request::{WakingConnection, record_once_identified};
 use super::web::affinity::Placement;
-use super::{dispatch, held_caller, recent_caller, waking_request};
+use super::{dispatch, held_caller, recent_caller};
 use crate::authorize::call::{AuthorizedCall, RequestSender};
 use crate::authorize::role::CallerRole;
 use crate::authorize::service::ServiceAuthorization;
@@ -127,11 +128,12 @@ pub(crate) async fn relay(
     if !service.is_passive() {
         outcome.count_as_call();
     }
+    let mut waking = None;
     let slot_use = if service.is_passive() || connection.is_member(&function) {
         outcome.attribute_without_waking(&function);
         SlotUse::Passive
     } else {
-        waking_request::record(connection, &function, || "a TCP connection".to_owned());
+        waking = WakingConnection::of(connection, &function);
         outcome.record_activity(&function);
         outcome.sample("");
         SlotUse::Synchronous
@@ -143,6 +145,7 @@ pub(crate) async fn relay(
         result = connect_and_copy(&mut client, authorized, slot_use, &mut outcome) => result,
         // Closing the tunnel at the drain deadline is not a failure.
         () = drain.forced() => Ok(ClosedTunnel { copy_result: Ok(()) }),
+        never = record_once_identified(waking) => match never {},
     };
 
     match result {
@@ -199,6 +202,7 @@ async fn connect_and_copy(
     )
     .await?;
 
+    outcome.name_sampled_caller();
     outcome.count_as_stream();
     function.live.direct.relayed.enter();
     scopeguard::defer! { function.live.direct.relayed.leave(); }

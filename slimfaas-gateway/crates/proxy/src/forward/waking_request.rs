@@ -1,13 +1,16 @@
 //! Describes the request that wakes a function, so that its owner can find a monitor or a crawler.
 
+use std::convert::Infallible;
+
 use http::Method;
 use slimfaas_model::example::describe_request;
 use slimfaas_model::status::WakingRequest;
 use slimfaas_platform::clock;
 use slimfaas_registry::view::Function;
 
+use super::recent_caller::IDENTIFY_TIMEOUT;
 use super::wake::{check_wakeable, is_up};
-use crate::context::connection::Connection;
+use crate::context::connection::{Connection, IDENTIFY_INTERVAL};
 
 /// Maximum number of characters that are kept of a method with its path, and of a user agent.
 const PART_CHARS_MAX: usize = 90;
@@ -19,7 +22,7 @@ pub(crate) fn record(
     function: &Function,
     describe: impl FnOnce() -> String,
 ) {
-    if function.is_awake() || is_up(function) || check_wakeable(function, None).is_err() {
+    if !would_wake(function) {
         return;
     }
 
@@ -29,6 +32,58 @@ pub(crate) fn record(
     }
     let request = WakingRequest::new(clock::unix_millis(), &text);
     function.live.record_waking_request(request);
+}
+
+#[inline]
+fn would_wake(function: &Function) -> bool {
+    !function.is_awake() && !is_up(function) && check_wakeable(function, None).is_ok()
+}
+
+/// A relayed connection that has found its function or group asleep. It is recorded when dropped,
+/// with its client, since it has neither a path nor a user agent.
+pub(super) struct WakingConnection<'a> {
+    connection: &'a Connection,
+    function: &'a Function,
+    /// Time of its arrival, in Unix milliseconds.
+    at: u64,
+}
+
+impl<'a> WakingConnection<'a> {
+    /// Returns `None` if the connection wakes nothing.
+    pub(super) fn of(connection: &'a Connection, function: &'a Function) -> Option<Self> {
+        if !would_wake(function) {
+            return None;
+        }
+        Some(Self {
+            connection,
+            function,
+            at: clock::unix_millis(),
+        })
+    }
+}
+
+impl Drop for WakingConnection<'_> {
+    fn drop(&mut self) {
+        let client = match self.connection.peer_name() {
+            Some(name) => name,
+            None => self.connection.peer.ip().to_canonical().to_string(),
+        };
+        let request = WakingRequest::new(self.at, &format!("a TCP connection from {client}"));
+        self.function.live.record_waking_request(request);
+    }
+}
+
+/// Records a waking connection once its client is known. A new pod, such as that of `kubectl run`,
+/// connects before the kubelet has reported its address.
+pub(super) async fn record_once_identified(waking: Option<WakingConnection<'_>>) -> Infallible {
+    if let Some(waking) = waking {
+        let deadline = clock::now() + IDENTIFY_TIMEOUT;
+        while waking.connection.peer_name().is_none() && clock::now() < deadline {
+            tokio::time::sleep(IDENTIFY_INTERVAL).await;
+        }
+        drop(waking);
+    }
+    std::future::pending().await
 }
 
 /// Describes an HTTP request, whose `path` has no query.

@@ -1,14 +1,16 @@
 //! Tests of the record of who calls a function that is too busy to sample each call.
 
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use slimfaas_ebpf::contract::NameDigest;
 use slimfaas_model::access::visibility::Trust;
 use slimfaas_registry::PeerPod;
 use slimfaas_registry::waits::RENEWAL_INTERVAL;
+use tokio::time::timeout;
 
 use super::*;
 use crate::forward::recent_caller::{record_for_stop_order, record_if_due};
+use crate::forward::waking_request::{WakingConnection, record_once_identified};
 
 fn job() -> FunctionId {
     FunctionId::new("shop", "migrate")
@@ -164,5 +166,50 @@ async fn a_members_call_only_orders_the_stop_unless_it_needs_the_scaler() {
         assert_eq!(is_recorded, expected, "{case}");
         let callers = target.live.direct.retain_members(|_| true);
         assert_eq!(callers.contains("web"), expected, "{case}");
+    }
+}
+
+/// Takes every caller for a pod of a namespace that is not served, once its address is reported.
+#[derive(Default)]
+struct NewPod {
+    is_reported: AtomicBool,
+}
+
+impl CallerIndex for NewPod {
+    fn identify(&self, _: SocketAddr, _: SocketAddr) -> BoxFuture<'_, Caller> {
+        Box::pin(std::future::ready(Caller::Outside))
+    }
+
+    fn peer_pod(&self, _: std::net::IpAddr, _: Option<NameDigest>) -> Option<PeerPod> {
+        self.is_reported.load(Ordering::Relaxed).then(|| PeerPod {
+            workload: FunctionId::new("tools", "psql"),
+            job: None,
+            trust: Trust::Trusted,
+            is_ingress: false,
+        })
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_waking_connection_names_a_pod_that_is_reported_late_or_else_its_address() {
+    for (is_reported, client) in [(true, "tools/psql"), (false, "127.0.0.1")] {
+        let registry = Registry::new("shop");
+        let db = put_named(&registry, "db", FunctionSpec::default(), &[], 0);
+        let callers = Arc::new(NewPod::default());
+        let gateway = Gateway {
+            callers: Arc::<NewPod>::clone(&callers),
+            ..gateway(&registry)
+        };
+        let (_trigger, drain) = drain::channel();
+        let connection = connect(gateway, drain).await;
+
+        let waking = WakingConnection::of(&connection, &db);
+        let mut recording = Box::pin(record_once_identified(waking));
+        let _ = timeout(Duration::from_secs(1), &mut recording).await;
+        callers.is_reported.store(is_reported, Ordering::Relaxed);
+        let _ = timeout(WAKE_TIMEOUT, &mut recording).await;
+
+        let request = db.live.waking_request().unwrap();
+        assert_eq!(request.text(), format!("a TCP connection from {client}"));
     }
 }

@@ -77,14 +77,6 @@ pub struct SampledCall {
 }
 
 impl SampledCall {
-    /// Names a caller that was unknown when the call began.
-    pub fn set_caller(&self, caller: &str) {
-        let mut calls = self.examples.calls.lock();
-        if let Some(example) = calls.open.get_mut(&self.key) {
-            *example = UseExample::new(example.state, example.at, &example.request, caller);
-        }
-    }
-
     /// Forgets a call that has turned out not to be use.
     pub fn discard(self) {
         self.examples.calls.lock().open.remove(&self.key);
@@ -129,17 +121,6 @@ mod tests {
         drop(stream);
         member.discard();
         assert_eq!(named(), "stream");
-    }
-
-    #[test]
-    fn an_open_call_gets_its_caller_later() {
-        let examples = Arc::<CallExamples>::default();
-        let call = examples.begin(open(1, ""), NOW);
-
-        call.set_caller("tools/psql");
-
-        let expected = UseExample::new(UseState::Open, 1, "", "tools/psql");
-        assert_eq!(examples.local(), Some(expected));
     }
 
     #[test]

@@ -405,16 +405,6 @@ impl Connection {
         Some(format!("{}/{}", workload.namespace, workload.name))
     }
 
-    /// Like [`Self::caller_name`], but also names a pod that counts as external, such as one of a
-    /// namespace that is not served.
-    pub(crate) fn peer_name(&self) -> Option<String> {
-        if let Some(name) = self.caller_name() {
-            return Some(name);
-        }
-        let workload = self.peer_pod()?.workload;
-        Some(format!("{}/{}", workload.namespace, workload.name))
-    }
-
     /// Counts a request for the connection's caller, which is looked up once and without waiting.
     pub(crate) fn count_call(&self, function: &Function, status: u16, at: Tick) {
         let mut cached = self.cached_counters.borrow_mut();

@@ -202,7 +202,6 @@ async fn connect_and_copy(
     )
     .await?;
 
-    outcome.name_sampled_caller();
     outcome.count_as_stream();
     function.live.direct.relayed.enter();
     scopeguard::defer! { function.live.direct.relayed.leave(); }

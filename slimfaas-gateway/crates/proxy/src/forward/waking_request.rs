@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 
 use http::Method;
+use slimfaas_model::access::caller::Caller;
 use slimfaas_model::example::describe_request;
 use slimfaas_model::status::WakingRequest;
 use slimfaas_platform::clock;
@@ -60,13 +61,23 @@ impl<'a> WakingConnection<'a> {
             at: clock::unix_millis(),
         })
     }
+
+    /// Returns the client as `namespace/workload`. As for HTTP, only served namespaces are named.
+    fn client_name(&self) -> Option<String> {
+        match self.connection.presumed_caller() {
+            Caller::Pod { workload: id, .. } | Caller::Job { job: id } => {
+                Some(format!("{}/{}", id.namespace, id.name))
+            }
+            Caller::Outside | Caller::Page | Caller::Gateway | Caller::Operator => None,
+        }
+    }
 }
 
 impl Drop for WakingConnection<'_> {
     fn drop(&mut self) {
-        let client = match self.connection.peer_name() {
+        let client = match self.client_name() {
             Some(name) => name,
-            None => self.connection.peer.ip().to_canonical().to_string(),
+            None => self.connection.peer.ip().to_string(),
         };
         let request = WakingRequest::new(self.at, &format!("a TCP connection from {client}"));
         self.function.live.record_waking_request(request);
@@ -74,11 +85,12 @@ impl Drop for WakingConnection<'_> {
 }
 
 /// Records a waking connection once its client is known. A new pod, such as that of `kubectl run`,
-/// connects before the kubelet has reported its address.
+/// connects before the kubelet has reported its address. A much later lookup could find another
+/// tenant's pod that has reused the address.
 pub(super) async fn record_once_identified(waking: Option<WakingConnection<'_>>) -> Infallible {
     if let Some(waking) = waking {
         let deadline = clock::now() + IDENTIFY_TIMEOUT;
-        while waking.connection.peer_name().is_none() && clock::now() < deadline {
+        while waking.client_name().is_none() && clock::now() < deadline {
             tokio::time::sleep(IDENTIFY_INTERVAL).await;
         }
         drop(waking);

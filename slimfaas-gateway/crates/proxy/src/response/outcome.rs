@@ -154,15 +154,6 @@ impl RequestOutcome {
         }
     }
 
-    /// Looks up the caller of a sampled call again, since a new pod becomes known during a wake.
-    pub(crate) fn name_sampled_caller(&self) {
-        if let Some(example) = &self.example
-            && let Some(caller) = self.connection.peer_name()
-        {
-            example.set_caller(&caller);
-        }
-    }
-
     /// Marks the request as an authorized call that must let `function` sleep.
     pub(crate) fn attribute_without_waking(&mut self, function: &Arc<Function>) {
         if let Some(example) = self.example.take() {

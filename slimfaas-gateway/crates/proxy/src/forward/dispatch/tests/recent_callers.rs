@@ -169,7 +169,7 @@ async fn a_members_call_only_orders_the_stop_unless_it_needs_the_scaler() {
     }
 }
 
-/// Takes every caller for a pod of a namespace that is not served, once its address is reported.
+/// Takes every caller for a new pod, once its address is reported.
 #[derive(Default)]
 struct NewPod {
     is_reported: AtomicBool,
@@ -180,12 +180,13 @@ impl CallerIndex for NewPod {
         Box::pin(std::future::ready(Caller::Outside))
     }
 
-    fn peer_pod(&self, _: std::net::IpAddr, _: Option<NameDigest>) -> Option<PeerPod> {
-        self.is_reported.load(Ordering::Relaxed).then(|| PeerPod {
+    fn identify_now(&self, _: SocketAddr) -> Option<Caller> {
+        if !self.is_reported.load(Ordering::Relaxed) {
+            return Some(Caller::Outside);
+        }
+        Some(Caller::Pod {
             workload: FunctionId::new("tools", "psql"),
-            job: None,
             trust: Trust::Trusted,
-            is_ingress: false,
         })
     }
 }

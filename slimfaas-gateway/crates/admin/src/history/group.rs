@@ -526,6 +526,7 @@ mod tests {
     use slimfaas_model::scaling::schedule::WakeMode;
     use slimfaas_model::scaling::workload::{RecordedSleep, WorkloadState};
     use slimfaas_model::spec::FunctionSpec;
+    use slimfaas_model::status::WakingRequest;
     use slimfaas_platform::clock::Tick;
     use slimfaas_registry::decision::{
         Decision, GroupDecision, ReasonEffect, ReasonScope, ReasonTerm, UpReason,
@@ -949,5 +950,20 @@ mod tests {
         let expected = "web is kept awake by GET /feed from another namespace";
         assert!(summary.reason.contains(expected), "{text}");
         assert!(summary.advice.last().unwrap().starts_with("db is kept"));
+    }
+
+    #[test]
+    fn a_waking_request_gets_its_entry_without_a_further_decision() {
+        let registry = Registry::new("slimfaas");
+        registry.put(member("db"));
+        let db = Arc::clone(registry.view().function(&id("db")).unwrap());
+        let history = History::new(&registry, None, usize::MAX);
+        db.live
+            .record_waking_request(WakingRequest::new(1, "a TCP connection"));
+
+        history.import_waking_requests();
+
+        let records = history.records.lock();
+        assert!(!records.functions[&db.id].is_empty());
     }
 }

@@ -444,7 +444,7 @@ impl FunctionRecord {
         self.entries.is_empty()
     }
 
-    fn import_waking_request(&mut self, function: &Function) {
+    pub(super) fn import_waking_request(&mut self, function: &Function) {
         if let Some(request) = function.live.waking_request()
             && request.at != self.woken_at
         {

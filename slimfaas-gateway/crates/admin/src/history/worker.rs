@@ -122,6 +122,7 @@ impl History {
         saver: &mut HistorySaver,
     ) {
         self.records.lock().expired_lease = orchestrator.expired_lease();
+        self.import_waking_requests();
         self.report_attention(orchestrator);
         if orchestrator.supports_guards() {
             self.update_protection(orchestrator);
@@ -138,6 +139,21 @@ impl History {
         }
         if tick_count.is_multiple_of(SAVE_TICKS) {
             saver.save(self).await;
+        }
+    }
+
+    /// Adds the requests that have woken a function. A TCP connection is recorded only once its
+    /// client is known, which may be after the scaler's last decision of that wake.
+    pub(super) fn import_waking_requests(&self) {
+        let view = Arc::clone(&self.registry.view());
+
+        let mut records = self.records.lock();
+        for function in view.iter() {
+            if function.live.waking_request().is_some() {
+                records.change(&function.id, |record| {
+                    record.import_waking_request(function);
+                });
+            }
         }
     }
 

@@ -153,9 +153,10 @@ pub(super) async fn run(
     }
 }
 
+/// Without `arguments`, the run keeps those of its job, which an empty list would remove.
 fn run_request(arguments: Vec<String>) -> RunRequest {
     RunRequest {
-        args: Some(arguments),
+        args: (!arguments.is_empty()).then_some(arguments),
         ..RunRequest::default()
     }
 }
@@ -246,4 +247,17 @@ fn active_runs(job: &JobStatus) -> usize {
         .iter()
         .filter(|run| matches!(run.status, RunStatus::Running | RunStatus::Pending))
         .count()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_run_without_arguments_keeps_those_of_its_job() {
+        let words = vec!["march".to_owned()];
+
+        assert_eq!(run_request(Vec::new()).args, None);
+        assert_eq!(run_request(words.clone()).args, Some(words));
+    }
 }

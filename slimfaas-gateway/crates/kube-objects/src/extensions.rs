@@ -6,7 +6,6 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::ops::RangeInclusive;
 
 use http::Uri;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind};
@@ -15,9 +14,6 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::plan::ServiceTraits;
 
 use crate::object::Uid;
-
-/// The default range of node ports.
-const NODE_PORTS: RangeInclusive<u16> = 30000..=32767;
 
 /// A cluster-scoped kind that extends the API server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -116,9 +112,8 @@ fn called_services(config: &Value) -> Vec<CalledService> {
         .as_str()
         .and_then(|url| url.parse::<Uri>().ok())
     {
-        let node_port = url.port_u16().filter(|port| NODE_PORTS.contains(port));
         let mut services = Vec::from_iter(url.host().and_then(service_at));
-        services.extend(node_port.map(CalledService::NodePort));
+        services.extend(url.port_u16().map(CalledService::NodePort));
         return services;
     }
 
@@ -263,12 +258,11 @@ mod tests {
             });
 
             let facts = ExtensionFacts::of(ExtensionKind::ValidatingWebhooks, decoded(&object));
-            let expected = BTreeSet::from([policy_service()]);
-            assert_eq!(
-                facts.map(|facts| facts.services),
-                is_found.then_some(expected),
-                "{url}"
-            );
+            let mut services = facts.map(|facts| facts.services).unwrap_or_default();
+            services.remove(&CalledService::NodePort(8443));
+
+            let expected = BTreeSet::from_iter(is_found.then(policy_service));
+            assert_eq!(services, expected, "{url}");
         }
     }
 }

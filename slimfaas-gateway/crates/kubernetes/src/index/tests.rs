@@ -1393,7 +1393,10 @@ fn a_webhook_behind_a_load_balancer_or_a_node_port_keeps_its_group_up() {
         "metadata": {"uid": "s", "namespace": DEMO, "name": "policy"},
         "spec": {
             "type": "LoadBalancer", "selector": {"app": "policy"},
-            "ports": [{"port": 443, "targetPort": 5000, "nodePort": 30443}],
+            "ports": [
+                {"name": "https", "port": 443, "targetPort": 5000, "nodePort": 30443},
+                {"name": "other", "port": 444, "targetPort": 5000, "nodePort": 8443},
+            ],
         },
         "status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.7"}]}},
     });
@@ -1403,6 +1406,7 @@ fn a_webhook_behind_a_load_balancer_or_a_node_port_keeps_its_group_up() {
         ("https://192.0.2.8/validate", false),
         ("https://192.0.2.8:30443", true),
         ("https://nodes.cluster.example:30443", true),
+        ("https://nodes.cluster.example:8443", true),
         ("https://nodes.cluster.example:30444", false),
     ] {
         let mut index = index_with_group();

@@ -29,7 +29,6 @@ spec:
             - name: nightly
               image: slimfaas-example:0.1.0
               command: [/usr/bin/slimfaas, example-job]
-              args: [hello]
               env:
                 - {name: PAUSE_MS, value: "1000"}
               securityContext:

@@ -19,6 +19,8 @@ pub(super) struct Definition<'a> {
     pub(super) name: &'a str,
     /// Further annotations, each a line of YAML.
     pub(super) more: &'a str,
+    /// The default arguments, separated by commas. With any, external callers may set none.
+    pub(super) args: &'a str,
     /// Pause after each printed argument, in milliseconds.
     pub(super) pause: u32,
     pub(super) exit_code: u8,
@@ -33,6 +35,7 @@ impl Default for Definition<'_> {
         Self {
             name: "report",
             more: "",
+            args: "done",
             pause: 0,
             exit_code: 0,
             backoff: 0,
@@ -47,6 +50,7 @@ impl Definition<'_> {
         let Self {
             name,
             more,
+            args,
             pause,
             exit_code,
             backoff,
@@ -59,7 +63,7 @@ impl Definition<'_> {
              spec:\n      backoffLimit: {backoff}\n      ttlSecondsAfterFinished: {ttl}\n      suspend: {suspend}\n      template:\n        spec:\n          \
              restartPolicy: Never\n          terminationGracePeriodSeconds: 1\n          automountServiceAccountToken: false\n          \
              containers:\n          - name: main\n            image: slimfaas-example:dev\n            \
-             imagePullPolicy: Never\n            command: [/usr/bin/slimfaas, example-job]\n            args: [done]\n            \
+             imagePullPolicy: Never\n            command: [/usr/bin/slimfaas, example-job]\n            args: [{args}]\n            \
              env:\n            - {{name: PAUSE_MS, value: \"{pause}\"}}\n            - {{name: EXIT_CODE, value: \"{exit_code}\"}}\n            \
              resources: {{requests: {{cpu: 10m, memory: 16Mi}}}}\n---\n"
         )
@@ -128,6 +132,7 @@ fn runs_succeed_fail_and_expire_as_jobs() -> Result<()> {
     fixture.apply(
         &Definition {
             more: whitelist,
+            args: "",
             pause: 4000,
             ttl: 20,
             ..Definition::default()
@@ -225,6 +230,10 @@ fn runs_succeed_fail_and_expire_as_jobs() -> Result<()> {
         refused.text()
     );
     assert_eq!(fixture.request("POST", "/job/nothing", "{}")?.status, 404);
+
+    // Arguments that would replace those of the template.
+    let refused = fixture.request("POST", "/job/flaky", r#"{"Args": ["other"]}"#)?;
+    assert_eq!(refused.status, 400, "{}", refused.text());
 
     // The TTL of the successful run expires.
     wait("the run is deleted", TIMEOUT, || {
@@ -458,6 +467,7 @@ fn a_schedule_fires_once_despite_leader_crash() -> Result<()> {
         &Definition {
             name: "ticker",
             more: &more,
+            args: "",
             ttl: 600,
             ..Definition::default()
         }

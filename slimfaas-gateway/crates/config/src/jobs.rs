@@ -311,7 +311,7 @@ impl ConfiguredJob {
             environments_whitelist,
             callback_urls,
             // The command is the image's entry point, which the configuration does not show.
-            word_before_code: None,
+            argument_risk: None,
             backoff_limit: self.backoff_limit.unwrap_or(defaults.backoff_limit),
             visibility,
             concurrency,

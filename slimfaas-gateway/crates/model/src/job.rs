@@ -38,8 +38,8 @@ pub struct JobSpec {
     pub environments_whitelist: Vec<String>,
     /// Prefixes of the URLs to which a run may report its end.
     pub callback_urls: Vec<CallbackUrl>,
-    /// The command's last word if a run's first argument could be code, as after `sh -c` or `sh`.
-    pub word_before_code: Option<String>,
+    /// The reason why external callers may set no arguments.
+    pub argument_risk: Option<ArgumentRisk>,
     /// Retries of a failed run.
     pub backoff_limit: u32,
     /// Callers that may start runs.
@@ -73,7 +73,7 @@ impl Default for JobSpec {
             environments: Vec::new(),
             environments_whitelist: Vec::new(),
             callback_urls: Vec::new(),
-            word_before_code: None,
+            argument_risk: None,
             backoff_limit: 1,
             visibility: Visibility::Private,
             concurrency: 1,
@@ -84,12 +84,34 @@ impl Default for JobSpec {
     }
 }
 
-/// Returns the last word of a command, if it is an option that may take a value, or if the command
-/// leaves the choice of a script to its arguments.
-pub fn word_before_code(command: &[String]) -> Option<String> {
-    let last = command.last()?;
-    let is_option = last.starts_with('-') && last != "--";
-    (is_option || lacks_script(command)).then(|| last.clone())
+/// The reason why the arguments of a run could select what runs.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ArgumentRisk {
+    /// The definition has arguments, which may name its script or restrict its program.
+    #[error("this job has args of its own, which a run would replace; move those to its command")]
+    ReplacesArgs,
+    /// The command ends with this word, such as the `-c` of `sh -c`, or an interpreter.
+    #[error("this job's command ends with {0:?}, so the first argument could be code")]
+    AwaitsCode(String),
+}
+
+impl ArgumentRisk {
+    /// Returns the risk of a definition with this `command` and these default `args`.
+    pub fn of(command: &[String], args: &[String]) -> Option<Self> {
+        if !args.is_empty() {
+            return Some(Self::ReplacesArgs);
+        }
+
+        // Without a command, the arguments go to the image's entry point, which is not known here.
+        let last = command.last()?;
+        let is_option = last.starts_with('-') && last != "--";
+        (is_option || lacks_script(command)).then(|| Self::AwaitsCode(last.clone()))
+    }
+
+    /// Returns whether a run with these `args` has the risk. An empty list removes the default ones.
+    pub fn applies_to(&self, args: Option<&[String]>) -> bool {
+        args.is_some_and(|args| !args.is_empty() || *self == Self::ReplacesArgs)
+    }
 }
 
 /// Returns whether a command is an interpreter with nothing but options, such as `bash -c --`.
@@ -361,22 +383,39 @@ where
 mod tests {
     use super::*;
 
+    fn words(text: &str) -> Vec<String> {
+        text.split_whitespace().map(str::to_owned).collect()
+    }
+
     #[test]
-    fn finds_commands_whose_arguments_could_be_code() {
-        let check = |command: &str, expected: Option<&str>| {
-            let words: Vec<String> = command.split_whitespace().map(str::to_owned).collect();
-            assert_eq!(word_before_code(&words).as_deref(), expected, "{command}");
-        };
+    fn finds_definitions_whose_arguments_could_select_what_runs() {
+        let awaits_code = |word: &str| Some(ArgumentRisk::AwaitsCode(word.to_owned()));
 
-        check("sh -c", Some("-c"));
-        check("/bin/sh", Some("/bin/sh"));
-        check("/bin/bash -c --", Some("--"));
-        check("python3.12", Some("python3.12"));
+        for (command, args, expected) in [
+            ("npm", "run report", Some(ArgumentRisk::ReplacesArgs)),
+            ("tini -- sh", "report.sh", Some(ArgumentRisk::ReplacesArgs)),
+            ("", "report", Some(ArgumentRisk::ReplacesArgs)),
+            ("sh -c", "", awaits_code("-c")),
+            ("/bin/sh", "", awaits_code("/bin/sh")),
+            ("/bin/bash -c --", "", awaits_code("--")),
+            ("python3.12", "", awaits_code("python3.12")),
+            ("", "", None),
+            ("/report", "", None),
+            ("/report --verbose --", "", None),
+            ("python3 -u report.py", "", None),
+            ("sh -c script sh", "", None),
+        ] {
+            let risk = ArgumentRisk::of(&words(command), &words(args));
+            assert_eq!(risk, expected, "{command}, {args}");
+        }
+    }
 
-        check("", None);
-        check("/report", None);
-        check("/report --verbose --", None);
-        check("python3 -u report.py", None);
-        check("sh -c script sh", None);
+    #[test]
+    fn an_empty_list_is_a_risk_only_if_it_removes_arguments() {
+        let empty: &[String] = &[];
+
+        assert!(ArgumentRisk::ReplacesArgs.applies_to(Some(empty)));
+        assert!(!ArgumentRisk::ReplacesArgs.applies_to(None));
+        assert!(!ArgumentRisk::AwaitsCode("-c".to_owned()).applies_to(Some(empty)));
     }
 }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use slimfaas_model::access::visibility::Visibility;
 use slimfaas_model::job::{JobSpec, RunRequest, RunSpec};
 
-use super::resolve::{Requester, RunRefusal, check_image, resolve};
+use super::resolve::{Requester, RunRefusal, check_external_arguments, check_image, resolve};
 
 /// The choices of a requester that a definition may stop allowing. The default has none.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -113,18 +113,17 @@ impl RunOrigin {
             }
         }
 
-        let has_arguments = run.args.as_ref().is_some_and(|args| !args.is_empty());
-        match &job.word_before_code {
-            Some(word) if requester == Requester::Outside && has_arguments => {
-                Err(RunRefusal::ArgumentsCouldBeCode(word.clone()))
-            }
-            _ => Ok(()),
+        match requester {
+            Requester::Inside => Ok(()),
+            Requester::Outside => check_external_arguments(job, run),
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use slimfaas_model::job::ArgumentRisk;
+
     use super::*;
 
     /// Stores a run of a public job, applies `change` to the job, and authorizes the run again.
@@ -208,14 +207,16 @@ mod tests {
         check(
             Outside,
             arguments,
-            |job| job.word_before_code = Some("-c".to_owned()),
+            |job| job.argument_risk = Some(ArgumentRisk::ReplacesArgs),
             false,
         );
     }
 
     #[test]
     fn a_trailing_option_rejects_only_external_arguments() {
-        let add_option = |job: &mut JobSpec| job.word_before_code = Some("-c".to_owned());
+        let add_option = |job: &mut JobSpec| {
+            job.argument_risk = Some(ArgumentRisk::AwaitsCode("-c".to_owned()));
+        };
 
         check(Requester::Outside, r#"{"Args": ["a"]}"#, |_| {}, true);
         check(Requester::Outside, r#"{"Args": ["a"]}"#, add_option, false);

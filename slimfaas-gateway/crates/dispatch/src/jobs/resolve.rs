@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use slimfaas_model::job::{
-    ENVIRONMENTS_WHITELIST, EnvVar, JobSpec, Resources, RunRequest, RunSpec,
+    ArgumentRisk, ENVIRONMENTS_WHITELIST, EnvVar, JobSpec, Resources, RunRequest, RunSpec,
 };
 use slimfaas_model::resources::quantity;
 
@@ -53,11 +53,8 @@ pub enum RunRefusal {
     UnlistedVariable(String),
     #[error("{0}: callers from outside cannot change it")]
     InsideOnly(&'static str),
-    #[error(
-        "Args: this job's command ends with {0:?}, so that the first argument could be code: \
-         callers from outside cannot set any"
-    )]
-    ArgumentsCouldBeCode(String),
+    #[error("Args: callers from outside cannot set any, because {0}")]
+    Arguments(ArgumentRisk),
     #[error(
         "Args, Environments: callers from outside cannot use \"$(\", because Kubernetes replaces \
          $(NAME) with a variable of the job, which may be a secret"
@@ -164,11 +161,17 @@ fn check_unchanged(job: &JobSpec, run: RunSpec) -> Result<RunSpec, RunRefusal> {
         return Err(RunRefusal::InsideOnly("DependsOn"));
     }
 
-    match &job.word_before_code {
-        Some(word) if run.args.as_ref().is_some_and(|args| !args.is_empty()) => {
-            Err(RunRefusal::ArgumentsCouldBeCode(word.clone()))
+    check_external_arguments(job, &run)?;
+    Ok(run)
+}
+
+/// Checks that the arguments of an external caller cannot select what runs.
+pub(super) fn check_external_arguments(job: &JobSpec, run: &RunSpec) -> Result<(), RunRefusal> {
+    match &job.argument_risk {
+        Some(risk) if risk.applies_to(run.args.as_deref()) => {
+            Err(RunRefusal::Arguments(risk.clone()))
         }
-        _ => Ok(run),
+        _ => Ok(()),
     }
 }
 
@@ -557,15 +560,16 @@ mod tests {
 
     #[test]
     fn rejects_arguments_from_outside_that_a_shell_would_run() {
+        let risk = ArgumentRisk::AwaitsCode("-c".to_owned());
         let job = JobSpec {
-            word_before_code: Some("-c".to_owned()),
+            argument_risk: Some(risk.clone()),
             ..JobSpec::default()
         };
         let asking = |args: &[&str]| RunRequest {
             args: Some(args.iter().map(|arg| (*arg).to_owned()).collect()),
             ..RunRequest::default()
         };
-        let refused = Err(RunRefusal::ArgumentsCouldBeCode("-c".to_owned()));
+        let refused = Err(RunRefusal::Arguments(risk));
         assert_eq!(resolve(&job, &asking(&["id"]), Requester::Outside), refused);
         assert!(resolve(&job, &asking(&[]), Requester::Outside).is_ok());
         assert!(resolve(&job, &asking(&["id"]), Requester::Inside).is_ok());

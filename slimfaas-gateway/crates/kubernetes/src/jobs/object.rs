@@ -17,8 +17,8 @@ use slimfaas_kube_objects::decode::Decode;
 use slimfaas_model::access::visibility::Visibility;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::job::{
-    EnvVar, FieldRef, JobSpec, KeyRef, ResourceFieldRef, Resources, RestartPolicy, ticks,
-    word_before_code,
+    ArgumentRisk, EnvVar, FieldRef, JobSpec, KeyRef, ResourceFieldRef, Resources, RestartPolicy,
+    ticks,
 };
 use slimfaas_model::problem::Problem;
 use slimfaas_orchestrator::jobs::{JobDefinition, RunToStart};
@@ -105,7 +105,7 @@ fn read_job(
 
     // Without a command or an ENTRYPOINT, the first argument of a run is the binary to execute.
     let lacks_command = container.command.as_ref().is_none_or(Vec::is_empty);
-    if spec.visibility == Visibility::Public && lacks_command {
+    if spec.visibility == Visibility::Public && lacks_command && spec.argument_risk.is_none() {
         tracing::warn!(
             job = %id,
             "a public job has no command: if its image has no ENTRYPOINT either, external callers \
@@ -126,6 +126,8 @@ fn read_job(
 /// Reads the defaults of runs from a template, its `pod` and the first `container`.
 fn read_spec(template: &KubeJobSpec, pod: &PodSpec, container: &Container) -> JobSpec {
     let variables = container.env.iter().flatten();
+    let command = container.command.as_deref().unwrap_or_default();
+    let args = container.args.as_deref().unwrap_or_default();
     let restart_policy = match pod.restart_policy.as_deref() {
         Some("OnFailure") => RestartPolicy::OnFailure,
         _ => RestartPolicy::Never,
@@ -135,7 +137,7 @@ fn read_spec(template: &KubeJobSpec, pod: &PodSpec, container: &Container) -> Jo
     JobSpec {
         image: container.image.clone().unwrap_or_default(),
         environments: variables.filter_map(read_variable).collect(),
-        word_before_code: container.command.as_deref().and_then(word_before_code),
+        argument_risk: ArgumentRisk::of(command, args),
         backoff_limit: unsigned(template.backoff_limit).unwrap_or(BACKOFF_LIMIT_DEFAULT),
         ttl_seconds: unsigned(template.ttl_seconds_after_finished).unwrap_or(TTL_SECONDS_DEFAULT),
         restart_policy,
@@ -458,18 +460,32 @@ mod tests {
         assert_eq!(spec.restart_policy.as_str(), "OnFailure");
         assert_eq!(variables, ["PLAIN", "SECRET", "NODE"]);
         assert_eq!(spec.resources.limits["cpu"], "400m");
-        assert_eq!(spec.word_before_code, None);
+        assert_eq!(spec.argument_risk, None);
     }
 
     #[test]
-    fn notes_a_command_whose_arguments_could_be_code() {
-        let mut shell = cron_job();
-        let template = &mut shell["spec"]["jobTemplate"]["spec"]["template"];
-        template["spec"]["containers"][0]["command"] = json!(["sh", "-c"]);
+    fn notes_why_arguments_could_select_what_runs() {
+        for (field, value, expected) in [
+            (
+                "command",
+                json!(["sh", "-c"]),
+                Some(ArgumentRisk::AwaitsCode("-c".to_owned())),
+            ),
+            ("command", json!([]), None),
+            (
+                "args",
+                json!(["run", "report"]),
+                Some(ArgumentRisk::ReplacesArgs),
+            ),
+        ] {
+            let mut object = cron_job();
+            let template = &mut object["spec"]["jobTemplate"]["spec"]["template"];
+            template["spec"]["containers"][0][field] = value;
 
-        let spec = read(shell).unwrap().job.spec;
+            let spec = read(object).unwrap().job.spec;
 
-        assert_eq!(spec.word_before_code.as_deref(), Some("-c"));
+            assert_eq!(spec.argument_risk, expected, "{field}");
+        }
     }
 
     #[test]

@@ -477,7 +477,7 @@ fn read_job(name: &str, keys: JobKeys, base: &Path, report: &mut ManifestReport)
     let problems = warn_about_annotations(&section, problems, report);
 
     let launch = read_launch(&key, keys.launch, base, report);
-    spec.word_before_code = job::word_before_code(&launch.command);
+    spec.argument_risk = job::ArgumentRisk::of(&launch.command, &[]);
     JobEntry {
         launch,
         spec: Arc::new(spec),

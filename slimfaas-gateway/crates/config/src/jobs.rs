@@ -8,6 +8,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use slimfaas_model::access::callback::CallbackUrl;
 use slimfaas_model::access::visibility::Visibility;
+use slimfaas_model::hash::stable_hash;
 use slimfaas_model::job::{
     ConfiguredSchedule, DEFAULT_JOB, ENVIRONMENTS_WHITELIST, EnvVar, JobSpec, Resources,
     RestartPolicy, ScheduleRequest,
@@ -397,21 +398,16 @@ pub fn configured(job: &str, request: ScheduleRequest) -> ConfiguredSchedule {
 }
 
 /// Derives the id of a configured schedule from its owner and content, so that it does not change
-/// at a restart.
+/// at a restart. `owner` must include the namespace, unless that is the gateway's own.
 pub fn schedule_id(owner: &str, content: &impl serde::Serialize) -> [u8; 16] {
-    const FNV_OFFSET_BASIS: u128 = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d;
-    const FNV_PRIME: u128 = 0x0000_0000_0100_0000_0000_0000_0000_013b;
-
     let text =
         serde_json::to_string(content).expect("our own types have string keys and finite numbers");
 
-    // FNV-1a with 128 bits. Collisions could only affect schedules of the same owner.
-    let mut hash = FNV_OFFSET_BASIS;
-    for byte in owner.bytes().chain([0]).chain(text.bytes()) {
-        hash = (hash ^ u128::from(byte)).wrapping_mul(FNV_PRIME);
-    }
+    // The first half depends only on the owner, so no choice of content takes another owner's id.
+    let mut id = [0; 16];
+    id[..8].copy_from_slice(&stable_hash(&[owner.as_bytes()]).to_be_bytes());
+    id[8..].copy_from_slice(&stable_hash(&[text.as_bytes()]).to_be_bytes());
 
-    let mut id = hash.to_be_bytes();
     // UUID version 8, so that it differs from ids of queued requests.
     id[6] = id[6] & 0x0f | 0x80;
     id[8] = id[8] & 0x3f | 0x80;
@@ -442,7 +438,7 @@ pub fn is_job(annotations: &BTreeMap<String, String>) -> bool {
 }
 
 /// Applies the annotations of the job `name` to its spec. Invalid and oversized values change
-/// nothing, and are returned as problems.
+/// nothing, and are returned as problems. The name is the owner in [`schedule_id`].
 pub fn annotate(
     name: &str,
     spec: &mut JobSpec,

@@ -101,7 +101,7 @@ fn read_job(
     let pod = template.template.spec.as_ref()?;
     let container = pod.containers.first()?;
     let mut spec = read_spec(template, pod, container);
-    let mut problems = jobs::annotate(&id.name, &mut spec, annotations);
+    let mut problems = jobs::annotate(&id.to_string(), &mut spec, annotations);
 
     // Without a command or an ENTRYPOINT, the first argument of a run is the binary to execute.
     let lacks_command = container.command.as_ref().is_none_or(Vec::is_empty);
@@ -670,5 +670,18 @@ mod tests {
 
         let container = &job["spec"]["template"]["spec"]["containers"][0];
         assert_eq!(container["env"][0], variable);
+    }
+
+    #[test]
+    fn equal_cron_jobs_of_two_namespaces_have_their_own_schedules() {
+        let [staging, production] = ["staging", "production"].map(|namespace| {
+            let mut object = cron_job();
+            object["metadata"]["namespace"] = json!(namespace);
+            object["metadata"]["annotations"]["SlimFaas/Schedules"] =
+                json!(r#"[{"Schedule": "0 4 * * *"}]"#);
+            read(object).unwrap().job.spec.schedules[0].id
+        });
+
+        assert_ne!(staging, production);
     }
 }

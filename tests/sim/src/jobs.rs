@@ -208,6 +208,7 @@ impl State {
             is_leaving: false,
             // The token that `unsuspend` must present; unique for each creation.
             held: Some(self.created.to_string().into()),
+            duplicates: Vec::new(),
         };
 
         // While faults are injected, a few runs are deleted by others before they start.

@@ -20,7 +20,7 @@ use slimfaas_kube_objects::watches::WatchNotice;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RunId;
 use slimfaas_orchestrator::jobs::DiscoveredJobs;
-use slimfaas_orchestrator::seen_runs::SeenRuns;
+use slimfaas_orchestrator::seen_runs::{SeenRuns, index_runs};
 use slimfaas_platform::workers::send_if_changed;
 use slimfaas_registry::listing::Listing;
 use tokio::sync::{Notify, watch};
@@ -162,13 +162,12 @@ impl KubeJobs {
             return;
         }
 
-        let runs: SeenRuns = state
+        let runs = state
             .runs
             .iter()
             .map(|(uid, run)| (run.id, run.refined(uid, index)))
-            .filter(|(_, run)| index.namespaces.serves(&run.job.namespace))
-            .collect();
-        send_if_changed(&self.runs, Some(Arc::new(runs)));
+            .filter(|(_, run)| index.namespaces.serves(&run.job.namespace));
+        send_if_changed(&self.runs, Some(Arc::new(index_runs(runs))));
     }
 
     /// Returns the template for the runs of a job that a CronJob defines.

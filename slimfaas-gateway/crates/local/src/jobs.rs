@@ -114,6 +114,7 @@ impl LocalJobs {
             ttl_ms: u64::from(run.spec.ttl_seconds) * 1000,
             is_leaving: false,
             held: None,
+            duplicates: Vec::new(),
         };
 
         let mut is_new = false;

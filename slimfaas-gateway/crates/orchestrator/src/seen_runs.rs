@@ -31,6 +31,22 @@ pub struct SeenRun {
     /// Instance id of a run that is suspended until it is confirmed. A run that is recreated gets
     /// another value.
     pub held: Option<Arc<str>>,
+    /// Further runs that claim the same id. Any tenant can copy the labels of a Job, and only the
+    /// store knows which namespace has the original.
+    pub duplicates: Vec<SeenRun>,
+}
+
+/// Indexes runs by their id. The first run with an id has the others as [`SeenRun::duplicates`].
+pub fn index_runs(runs: impl IntoIterator<Item = (RunId, SeenRun)>) -> SeenRuns {
+    let mut indexed = SeenRuns::new();
+    for (id, run) in runs {
+        if let Some(first) = indexed.get_mut(&id) {
+            first.duplicates.push(run);
+        } else {
+            indexed.insert(id, run);
+        }
+    }
+    indexed
 }
 
 impl SeenRun {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use slimfaas_api::jobs::{JobStatus, RunRow, RunStatus, RunningJob, ScheduleRow, ScheduleStatus};
 use slimfaas_dispatch::jobs::handle::Jobs;
 use slimfaas_dispatch::jobs::resolve::Requester;
-use slimfaas_dispatch::jobs::{dependency_failure, in_order, queued_in_start_order};
+use slimfaas_dispatch::jobs::{dependency_failure, genuine_runs, in_order, queued_in_start_order};
 use slimfaas_dispatch::queue::store_rejection;
 use slimfaas_model::access::visibility::Visibility;
 use slimfaas_model::function::FunctionId;
@@ -54,7 +54,7 @@ pub(super) fn runs(
     detail: RunDetail,
 ) -> Result<Vec<RunRow>, Rejection> {
     let view = jobs.store.jobs().map_err(store_rejection)?;
-    let observed_runs = jobs.runner.runs().borrow().clone().unwrap_or_default();
+    let observed_runs = observe_runs(jobs, &view);
 
     let mut runs = in_order(&view);
     runs.retain(|(_, run)| run.job == *job);
@@ -88,6 +88,12 @@ pub(super) fn runs(
         rows.push(row);
     }
     Ok(rows)
+}
+
+/// Returns what the orchestrator reports about all runs.
+fn observe_runs(jobs: &Jobs, view: &JobsView) -> SeenRuns {
+    let reported = jobs.runner.runs().borrow().clone().unwrap_or_default();
+    genuine_runs(view, &reported)
 }
 
 /// Returns whether the run has left the queue and is not being deleted.
@@ -181,7 +187,7 @@ pub(super) fn status(
     audience: &Audience,
     home: &str,
 ) -> Vec<JobStatus> {
-    let observed_runs = jobs.runner.runs().borrow().clone().unwrap_or_default();
+    let observed_runs = observe_runs(jobs, view);
     let mut runs_by_job: BTreeMap<&FunctionId, Vec<(RunId, &JobRun)>> = BTreeMap::new();
     for (id, run) in in_order(view) {
         runs_by_job.entry(&run.job).or_default().push((id, run));

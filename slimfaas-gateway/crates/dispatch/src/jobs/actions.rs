@@ -206,6 +206,21 @@ fn start_commands(input: &RunsInput<'_>) -> Vec<JobCommand> {
     commands
 }
 
+/// Returns the `seen` runs without those that claim the id of another namespace's stored run.
+pub fn genuine_runs(view: &JobsView, seen: &SeenRuns) -> SeenRuns {
+    let mut genuine = SeenRuns::new();
+    for (id, first) in seen {
+        let stored = view.runs.get(id);
+        let mut claims = std::iter::once(first).chain(&first.duplicates);
+        let found =
+            claims.find(|claim| stored.is_none_or(|run| run.job.namespace == claim.job.namespace));
+        if let Some(run) = found {
+            genuine.insert(*id, run.clone());
+        }
+    }
+    genuine
+}
+
 /// All runs in the order in which they were queued.
 pub fn in_order(view: &JobsView) -> Vec<(RunId, &JobRun)> {
     let mut runs: Vec<(RunId, &JobRun)> = view.runs.iter().map(|(id, run)| (*id, run)).collect();
@@ -376,6 +391,7 @@ mod tests {
     use bytes::Bytes;
     use chrono::TimeDelta;
     use slimfaas_config::jobs::configured as configured_schedule;
+    use slimfaas_orchestrator::seen_runs::index_runs;
 
     use super::*;
 
@@ -411,6 +427,7 @@ mod tests {
             ttl_ms: 100,
             is_leaving,
             held: None,
+            duplicates: Vec::new(),
         }
     }
 
@@ -522,6 +539,34 @@ mod tests {
         ] {
             let finish = JobCommand::Finish { id: id(1), end };
             check(phase, in_state(state), propose(finish));
+        }
+    }
+
+    #[test]
+    fn a_job_of_another_namespace_neither_ends_nor_hides_a_run() {
+        let view = JobsView {
+            runs: BTreeMap::from([(id(1), run(0, CREATED))]),
+            ..JobsView::default()
+        };
+        let forged = SeenRun {
+            job: FunctionId::new("intruder", "report"),
+            ..seen(RunState::Succeeded, false)
+        };
+
+        for (claims, expected) in [
+            (vec![forged.clone()], nothing()),
+            (
+                vec![forged.clone(), held(false)],
+                request(RunAction::Unsuspend),
+            ),
+            (vec![held(false), forged], request(RunAction::Unsuspend)),
+        ] {
+            let reported = index_runs(claims.into_iter().map(|claim| (id(1), claim)));
+            check(
+                CREATED,
+                genuine_runs(&view, &reported).remove(&id(1)),
+                expected,
+            );
         }
     }
 

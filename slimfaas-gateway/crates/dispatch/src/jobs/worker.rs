@@ -281,9 +281,10 @@ impl JobsWorker {
     /// and adds the resulting commands and deadlines to `pass`.
     fn reconcile_runs(&mut self, view: &JobsView, pass: &mut Pass) {
         // Nothing can be decided before the orchestrator has listed its runs.
-        let Some(observed_runs) = self.jobs.runner.runs().borrow().clone() else {
+        let Some(reported_runs) = self.jobs.runner.runs().borrow().clone() else {
             return;
         };
+        let observed_runs = actions::genuine_runs(view, &reported_runs);
         self.reported_causes
             .report(&self.jobs, view, &observed_runs, &self.dependencies);
 

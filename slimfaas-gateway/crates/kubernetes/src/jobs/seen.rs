@@ -49,6 +49,7 @@ impl ObservedRun {
             ttl_ms: requested_ttl_millis(job),
             is_leaving: job.metadata.deletion_timestamp.is_some(),
             held: held_uid.map(Into::into),
+            duplicates: Vec::new(),
         };
 
         Some(Self {

@@ -15,6 +15,10 @@ use slimfaas_registry::listing::Listing;
 use slimfaas_store::state::jobs::command::{JobCommand, RunEnd};
 use slimfaas_store::state::jobs::plan::{JobRun, JobSchedule, JobsView, RunPhase};
 
+/// Finished runs of one namespace that are kept although the orchestrator does not have them. They
+/// count against no other limit, and a tenant chooses their number and their time to live.
+const UNSEEN_FINISHED_MAX: usize = 1000;
+
 /// A request to the orchestrator about one run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RunAction {
@@ -58,8 +62,14 @@ pub(crate) fn decide_runs(input: &RunsInput<'_>) -> RunActions {
         ..RunActions::default()
     };
 
+    let surplus = surplus_runs(input);
     for (id, run) in &input.view.runs {
-        if !input.busy.contains(id) {
+        if input.busy.contains(id) {
+            continue;
+        }
+        if surplus.contains(id) {
+            actions.requests.push((*id, RunAction::Check));
+        } else {
             actions.reconcile_stored_run(*id, run, input);
         }
     }
@@ -72,6 +82,26 @@ pub(crate) fn decide_runs(input: &RunsInput<'_>) -> RunActions {
     }
 
     actions
+}
+
+/// Returns the oldest runs of each namespace beyond [`UNSEEN_FINISHED_MAX`].
+fn surplus_runs(input: &RunsInput<'_>) -> BTreeSet<RunId> {
+    let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
+    let mut surplus = BTreeSet::new();
+
+    for (id, run) in in_order(input.view).into_iter().rev() {
+        let is_finished = matches!(run.phase, RunPhase::Finished { .. });
+        if !is_finished || input.seen.contains_key(&id) {
+            continue;
+        }
+
+        let count = counts.entry(&*run.job.namespace).or_default();
+        *count += 1;
+        if *count > UNSEEN_FINISHED_MAX {
+            surplus.insert(id);
+        }
+    }
+    surplus
 }
 
 impl RunActions {
@@ -597,6 +627,35 @@ mod tests {
         check(DELETING, in_state(RunState::Running), request(Remove));
         check(DELETING, Some(seen(RunState::Running, true)), nothing());
         check(DELETING, None, request(Check));
+    }
+
+    #[test]
+    fn a_namespace_keeps_only_its_newest_finished_runs_without_a_job() {
+        let id_of = |order: u64| RunId(u128::from(order).to_be_bytes());
+        let refused = RunPhase::Finished {
+            started_ms: 10,
+            at_ms: 1000,
+            end: RunEnd::failed("forbidden"),
+        };
+        let mut view = JobsView::default();
+        for order in 0..UNSEEN_FINISHED_MAX as u64 + 3 {
+            view.runs.insert(id_of(order), run(order, refused.clone()));
+        }
+
+        // The first run is of another namespace, and the second still has its Job.
+        view.runs.get_mut(&id_of(0)).unwrap().job = FunctionId::new("other", "report");
+        let input = RunsInput {
+            view: &view,
+            seen: &SeenRuns::from([(id_of(1), seen(RunState::Succeeded, false))]),
+            now_ms: 1000,
+            concurrency: &BTreeMap::new(),
+            blocked: &BTreeSet::new(),
+            busy: &BTreeSet::new(),
+            missing: &BTreeSet::new(),
+            unsatisfiable: &BTreeSet::new(),
+        };
+
+        assert_eq!(decide_runs(&input).requests, [(id_of(2), RunAction::Check)]);
     }
 
     #[test]

@@ -86,7 +86,8 @@ impl Cron {
     pub fn parse(line: &str, zone: Option<&str>) -> Result<Self, CronError> {
         let zone = parse_zone(zone.unwrap_or_default().trim())?;
 
-        let words: Vec<&str> = line.split_ascii_whitespace().collect();
+        // croner splits at any Unicode space, and would take further fields for seconds and years.
+        let words: Vec<&str> = line.split_whitespace().collect();
         let fields = match <[&str; 5]>::try_from(words.as_slice()) {
             Ok(fields) if line.len() <= LINE_BYTES_MAX => fields,
             _ => return Err(CronError::Fields(words.len())),
@@ -264,6 +265,8 @@ mod tests {
 
         check("* * * *", None, "found 4");
         check("* * * * * *", None, "found 6");
+        check("*\u{a0}* * * * *", None, "found 6");
+        check("0\u{b}0 0 1 1 *\u{2003}1971", None, "found 7");
         check("60 * * * *", None, "minute: found \"60\"");
         check("* 24 * * *", None, "hour");
         check("* * 0 * *", None, "day");

@@ -5,7 +5,7 @@
 //! Expressions with the hour `*` are intervals: they follow elapsed time and also fire in repeated
 //! hours.
 
-use chrono::{DateTime, Utc};
+use chrono::{DateTime, Datelike as _, Utc};
 use chrono_tz::Tz;
 use croner::parser::{CronParser, FixedTimeRule};
 use schemars::JsonSchema;
@@ -71,6 +71,10 @@ const FIELDS: [(&str, u32, u32); 5] = [
 /// Maximum length of an expression, in bytes.
 const LINE_BYTES_MAX: usize = 256;
 
+/// The year from which an expression must match a date. A search without a match visits each day
+/// until croner's last year, and the 28 years before that have every date on every weekday.
+const MATCH_SEARCH_YEAR: i32 = croner::YEAR_UPPER_LIMIT - 30;
+
 /// Characters of an unknown time zone that an error quotes.
 const QUOTED_ZONE_MAX: usize = 64;
 
@@ -95,7 +99,10 @@ impl Cron {
         let pattern = parse_fields(fields).ok_or_else(|| invalid_field(fields))?;
 
         let cron = Self { pattern, zone };
-        if cron.next(DateTime::UNIX_EPOCH).is_none() {
+        let start = DateTime::<Utc>::UNIX_EPOCH
+            .with_year(MATCH_SEARCH_YEAR)
+            .expect("each year has a first of January");
+        if cron.next(start).is_none() {
             return Err(CronError::Never);
         }
         Ok(cron)
@@ -284,6 +291,18 @@ mod tests {
             None,
             "found 5",
         );
+    }
+
+    /// Guards against a search that is too short: 29 February is on a given weekday once in 28 years.
+    #[test]
+    fn tells_the_rarest_dates_from_impossible_ones() {
+        for weekday in 0..7 {
+            let leap_day = Cron::parse(&format!("0 0 * 2 {weekday}#5"), Some("Europe/Paris"));
+            assert!(leap_day.is_ok(), "{weekday}");
+
+            let first_day = Cron::parse(&format!("0 0 */31 * {weekday}#5"), None);
+            assert_eq!(first_day, Err(CronError::Never));
+        }
     }
 
     #[test]

@@ -583,10 +583,14 @@ impl Command {
                 enqueue.request.len() + LONG_HEADER_BYTES + callback_bytes
             }
             Self::Publish(calls) => shared_requests::bytes(calls) + calls.len() * LONG_HEADER_BYTES,
-            Self::Finish { response, .. } => match &response.body {
-                ResponseContent::Inline(body) => body.len() + LONG_HEADER_BYTES,
-                _ => PLAIN_BYTES,
-            },
+            Self::Finish { response, .. } => {
+                let headers = response.headers.iter();
+                let head_bytes: usize = headers.map(|(name, value)| name.len() + value.len()).sum();
+                match &response.body {
+                    ResponseContent::Inline(body) => head_bytes + body.len() + LONG_HEADER_BYTES,
+                    _ => head_bytes + PLAIN_BYTES,
+                }
+            }
             Self::Tick { work, .. } => match work {
                 ScheduledWork::Call(enqueue) => enqueue.request.len() + HEADER_BYTES,
                 ScheduledWork::Run(run) => run.spec.len() + LONG_HEADER_BYTES,
@@ -595,6 +599,34 @@ impl Command {
             Self::Document(DocumentCommand::Put(_)) => PART_BYTES + HEADER_BYTES,
             Self::DeleteMany(ids) => size_of_val(&ids[..]) + PLAIN_BYTES,
             _ => PLAIN_BYTES,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::queue::call::DropReason;
+
+    /// A batch beyond the limit of the peer port could not be replicated.
+    #[test]
+    fn size_of_a_response_includes_its_headers() {
+        for body in [
+            ResponseContent::Inline(Bytes::new()),
+            ResponseContent::Dropped(DropReason::TooLarge),
+        ] {
+            let command = Command::Finish {
+                id: RequestId([1; 16]),
+                attempt: 1,
+                end: AttemptEnd::Status(200),
+                response: CallResponse {
+                    status: 200,
+                    headers: vec![("location".to_owned(), Bytes::from(vec![b'a'; 2048])); 7],
+                    body,
+                },
+            };
+
+            assert!(command.size_hint() >= command.to_row().len());
         }
     }
 }

@@ -367,11 +367,13 @@ mod tests {
     use slimfaas_model::net::client::ClientId;
 
     use super::*;
+    use crate::state::callback::CallbackTarget;
     use crate::state::entry::encode_entry;
+    use crate::state::jobs::command::{NewRun, RunEnd};
     use crate::state::queue::command::Enqueue;
     use crate::state::queue::plan;
     use crate::state::queue::request::{AttemptEnd, LogPosition};
-    use crate::test_util::cluster::budget;
+    use crate::test_util::cluster::{budget, job_share};
     use crate::test_util::tables::MemoryTables;
 
     const ME: PeerRun = PeerRun {
@@ -489,6 +491,43 @@ mod tests {
             .tables
             .decoded::<Reply>(StateTable::QueuedRequests, b"key");
         assert!(matches!(read, Err(TableError::OtherVersion { .. })));
+    }
+
+    #[test]
+    fn a_refused_run_sends_its_callback() {
+        let id = RunId([1; 16]);
+        let callback_id = RequestId([2; 16]);
+        let run = NewRun {
+            id,
+            job: FunctionId::new("demo", "report"),
+            spec: Bytes::from_static(b"{}"),
+            ttl_ms: 60_000,
+            job_max: 99,
+            total_max: 99,
+            share: job_share(),
+            callback: Some(Box::new(CallbackTarget {
+                id: callback_id,
+                queue: FunctionId::new("demo", "notify"),
+                target: "/done".to_owned(),
+                is_internal: false,
+                context: Vec::new(),
+            })),
+        };
+        let commands = [
+            JobCommand::Run(run),
+            JobCommand::Start { id, concurrency: 1 },
+            JobCommand::Refused {
+                id,
+                end: RunEnd::failed("access denied"),
+            },
+        ];
+
+        let mut machine = Machine::default();
+        machine.apply(ME, 0, commands.map(Command::Job).into());
+
+        let callback = queued_request(&machine.tables, callback_id).unwrap();
+        assert!(callback.is_some());
+        assert_eq!(machine.tables.count(StateTable::JobCallbacks), 0);
     }
 
     #[test]

@@ -103,7 +103,7 @@ impl JobCommand {
     /// Returns the run that the command ends, unless it has ended before, with its outcome.
     pub(crate) fn ending(&self) -> Option<(RunId, CallOutcome)> {
         match self {
-            Self::Finish { id, end } => match end {
+            Self::Finish { id, end } | Self::Refused { id, end } => match end {
                 RunEnd::Succeeded => Some((*id, CallOutcome::Succeeded)),
                 RunEnd::Failed(_) => Some((*id, CallOutcome::Failed)),
             },

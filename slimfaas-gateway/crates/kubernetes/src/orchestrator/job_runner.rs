@@ -106,7 +106,7 @@ impl KubeOrchestrator {
     /// Returns the subject of Events about a run. Until its Job exists, the run's id stands in for
     /// the UID.
     fn run_reference(&self, run: &RunName) -> ObjectReference {
-        let uid = match self.jobs.job_uid(run.id) {
+        let uid = match self.jobs.job_uid(run) {
             Some(uid) => uid.to_string(),
             None => run.id.to_string(),
         };

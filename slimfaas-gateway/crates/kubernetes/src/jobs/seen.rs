@@ -7,6 +7,7 @@ use slimfaas_kube_objects::pod::{PodFacts, Stage};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RunId;
 use slimfaas_model::job::{RunState, millis_of_ticks};
+use slimfaas_orchestrator::jobs::RunName;
 use slimfaas_orchestrator::seen_runs::SeenRun;
 
 use super::object;
@@ -33,6 +34,15 @@ impl ObservedRun {
         let run_id_label = labels.get(object::RUN_ID)?;
         let id = RunId::parse(run_id_label)?;
 
+        // Requests name the Job of a run, so one with another name could never be removed.
+        let name = RunName {
+            id,
+            job: FunctionId::new(namespace, definition_name),
+        };
+        if name.text() != object_name {
+            return None;
+        }
+
         // A held Job is suspended until the Raft log confirms its run.
         let held_uid = if job.annotations().contains_key(object::HELD) {
             job.metadata.uid.as_deref()
@@ -41,7 +51,7 @@ impl ObservedRun {
         };
 
         let seen = SeenRun {
-            job: FunctionId::new(namespace, definition_name),
+            job: name.job,
             state: state(job),
             failure: None,
             queued_ms: label_millis(job, object::QUEUED),
@@ -149,17 +159,33 @@ mod tests {
 
     use super::*;
 
-    #[track_caller]
-    fn check(status: Value, expected: RunState) {
+    fn metadata() -> Value {
+        let name = RunName {
+            id: RunId([1; 16]),
+            job: FunctionId::new("demo", "report"),
+        };
         let labels = json!({
             "slimfaas-job-name": "report",
-            "slimfaas-job-element-id": "0190a6b0-0000-7000-8000-000000000001",
+            "slimfaas-job-element-id": name.id.to_string(),
         });
-        let metadata = json!({"namespace": "demo", "name": "run", "labels": labels});
-        let job = json!({"metadata": metadata, "status": status});
+        json!({"namespace": "demo", "name": name.text(), "labels": labels})
+    }
+
+    #[track_caller]
+    fn check(status: Value, expected: RunState) {
+        let job = json!({"metadata": metadata(), "status": status});
 
         let run = ObservedRun::of(&decoded(&job)).expect("a run");
         assert_eq!(run.seen.state, expected, "{status}");
+    }
+
+    #[test]
+    fn a_job_with_the_labels_of_a_run_and_another_name_is_no_run() {
+        let mut job = json!({"metadata": metadata()});
+        assert!(ObservedRun::of(&decoded(&job)).is_some());
+
+        job["metadata"]["name"] = json!("copy");
+        assert!(ObservedRun::of(&decoded(&job)).is_none());
     }
 
     #[test]

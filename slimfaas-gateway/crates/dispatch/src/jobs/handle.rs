@@ -67,7 +67,7 @@ pub struct Jobs {
     pub orchestrator: Arc<dyn Orchestrator>,
     /// Limits on request size, queued runs and schedules.
     pub limits: JobLimits,
-    /// Bytes for the specs of queued runs. Those of schedules get a quarter as much.
+    /// Bytes for the specs of unfinished runs. Those of schedules get a quarter as much.
     pub spec_bytes: u64,
     /// Counters for metrics.
     pub stats: Arc<JobStats>,

@@ -52,8 +52,8 @@ pub struct ProcessBudget {
     pub merged_documents: usize,
     /// API documents in the store.
     pub stored_documents: u64,
-    /// Specs of queued runs of one size. A mix of sizes, with the schedules, may take eight times
-    /// as much.
+    /// Specs of unfinished runs of one size. A mix of sizes, with the schedules, may take eight
+    /// times as much.
     pub job_specs: u64,
     /// Telemetry that waits for the collector.
     pub telemetry: usize,

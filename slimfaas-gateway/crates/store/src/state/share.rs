@@ -26,6 +26,7 @@ impl Amount {
         Self { count: 0, bytes }
     }
 
+    #[cfg(test)]
     pub(super) fn add_item(&mut self, bytes: u64) {
         self.count += 1;
         self.bytes += bytes;

@@ -195,7 +195,7 @@ record! {
     pub struct JobShare {
         /// The client that has asked for it, or for its schedule.
         pub client: ClientId,
-        /// Limit of the queued runs, or of the requested schedules, of all jobs in bytes.
+        /// Limit of the unfinished runs, or of the requested schedules, of all jobs in bytes.
         pub total_bytes: u64,
         /// The client whose turns a run takes. All internal callers take those of the gateway, so
         /// their runs start in order of arrival.

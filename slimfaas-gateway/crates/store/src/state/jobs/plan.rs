@@ -3,7 +3,7 @@
 //!
 //! A run is queued, started, finished and then removed. A started run holds one of its job's slots
 //! until its end is known. No schedule fires twice for the same instant. The limits of queued runs
-//! bound the memory.
+//! bound the memory, and their bytes include the specs that started runs keep.
 
 use std::collections::BTreeMap;
 
@@ -90,7 +90,14 @@ impl JobRun {
             job: &self.job,
             client: self.client,
             spec_bytes: self.spec_bytes,
+            is_started: self.phase != RunPhase::Queued,
         }
+    }
+
+    /// Returns whether the store has the run's spec. An adopted run has none, and must not count
+    /// against the limits, since no share has admitted it.
+    fn has_spec(&self) -> bool {
+        self.phase == RunPhase::Queued || (self.holds_slot() && self.spec_bytes > 0)
     }
 
     /// Returns whether the run counts against its job's concurrency limit.
@@ -152,6 +159,7 @@ impl JobSchedule {
             job: &self.job,
             client: self.client,
             spec_bytes: self.spec.len() as u64,
+            is_started: false,
         }
     }
 
@@ -523,11 +531,12 @@ pub fn limit_reached(runs: &BTreeMap<RunId, JobRun>, run: &NewRun) -> Option<Lim
         job: &run.job,
         client: run.share.client,
         spec_bytes: run.bytes() as u64,
+        is_started: false,
     };
-    let queued = runs.values().filter(|run| run.phase == RunPhase::Queued);
+    let stored = runs.values().filter(|run| run.has_spec());
     let limits = item_limits(run.job_max, run.total_max, run.share);
 
-    check_room(new, queued.map(JobRun::item), limits).err()
+    check_room(new, stored.map(JobRun::item), limits).err()
 }
 
 fn item_limits(job_max: u32, total_max: u32, share: JobShare) -> ItemLimits {

@@ -1,4 +1,4 @@
-//! Fair shares of queued runs and of requested schedules, by the same rule as in the queue.
+//! Fair shares of unfinished runs and of requested schedules, by the same rule as in the queue.
 //!
 //! A namespace has a share of the limit of all jobs, a job has a share of that, and a client has a
 //! share of its job's. So the largest holder is rejected first.
@@ -17,17 +17,24 @@ const ROW_BYTES: u64 = 256;
 /// large item is therefore neither rejected forever, nor keeps out all others.
 const ITEM_BYTES_DIVISOR: u64 = 5;
 
-/// A queued run or a requested schedule.
+/// An unfinished run or a requested schedule.
 #[derive(Clone, Copy)]
 pub(super) struct JobItem<'a> {
     pub(super) job: &'a FunctionId,
     pub(super) client: ClientId,
     pub(super) spec_bytes: u64,
+    /// A started run keeps its spec, but has left the queue, so it counts only in bytes.
+    pub(super) is_started: bool,
 }
 
 impl JobItem<'_> {
-    fn counted_bytes(self, limits: ItemLimits) -> u64 {
-        (self.spec_bytes + ROW_BYTES).min(limits.total.bytes / ITEM_BYTES_DIVISOR)
+    fn amount(self, limits: ItemLimits) -> Amount {
+        let bytes = (self.spec_bytes + ROW_BYTES).min(limits.total.bytes / ITEM_BYTES_DIVISOR);
+        if self.is_started {
+            Amount::bytes(bytes)
+        } else {
+            Amount::item(bytes)
+        }
     }
 }
 
@@ -77,7 +84,7 @@ impl JobHoldings {
                 (&mut holdings.of_client_in_job, is_of_client && is_of_job),
             ] {
                 if includes_item {
-                    amount.add_item(item.counted_bytes(limits));
+                    *amount = *amount + item.amount(limits);
                 }
             }
         }
@@ -92,7 +99,7 @@ pub(super) fn check_room<'a>(
     limits: ItemLimits,
 ) -> Result<(), Limit> {
     let held = JobHoldings::around(new, stored, limits);
-    let bytes = new.counted_bytes(limits);
+    let added = new.amount(limits);
 
     let in_job = Share::new(limits.job_max.into(), held.of_job.count);
     if !in_job.admits(1) {
@@ -118,7 +125,7 @@ pub(super) fn check_room<'a>(
             (job, Limit::AllJobRuns),
             (client, Limit::ClientShare),
         ] {
-            if !share.admits(unit.of(Amount { count: 1, bytes })) {
+            if !share.admits(unit.of(added)) {
                 return Err(exceeded);
             }
         }
@@ -147,6 +154,7 @@ mod tests {
             job,
             client: ClientId::of([192, 0, 2, host].into()),
             spec_bytes,
+            is_started: false,
         }
     }
 

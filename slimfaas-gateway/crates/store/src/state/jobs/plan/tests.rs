@@ -453,6 +453,47 @@ fn rejects_runs_over_the_limit_and_fires_later() {
 }
 
 #[test]
+fn started_runs_count_against_the_bytes_until_they_end() {
+    let large_run = |number| {
+        Command::Job(JobCommand::Run(NewRun {
+            job: job(0),
+            spec: Bytes::from(vec![0; 200_000]),
+            ..new_run(number)
+        }))
+    };
+    let mut machine = Machine::default();
+
+    // One client of one job may have 4/9 of the mebibyte.
+    for number in 0..2 {
+        assert_eq!(machine.apply(large_run(number), 0), Reply::Done);
+        let start = Step::Start(number, 9).command(0);
+        assert_eq!(machine.apply(start, 0), Reply::Done);
+    }
+    assert_eq!(
+        machine.apply(large_run(2), 0),
+        Reply::Refused(Limit::ClientShare)
+    );
+
+    machine.apply(Step::Finish(0, true).command(0), 0);
+    assert_eq!(machine.apply(large_run(2), 0), Reply::Done);
+}
+
+/// A tenant can have any number of Jobs adopted, and could otherwise fill the limit of all jobs.
+#[test]
+fn adopted_runs_count_against_no_limit() {
+    let mut machine = Machine::default();
+    for number in 1..100 {
+        machine.apply(Step::Adopt(number).command(0), 0);
+    }
+
+    let mut run = new_run(0);
+    run.share.total_bytes = 10_000;
+    let reply = machine.apply(Command::Job(JobCommand::Run(run)), 0);
+
+    assert_eq!(reply, Reply::Done);
+}
+
+#[test]
 fn schedules_fire_again_after_a_clock_that_was_ahead() {
     const MONTH: u64 = 30 * AHEAD_MAX_MS;
     let mut machine = Machine::default();

@@ -180,8 +180,7 @@ impl KubeJobs {
     /// Returns the UID of a run's Job.
     pub(crate) fn job_uid(&self, name: &RunName) -> Option<Uid> {
         let state = self.state.lock();
-        let mut runs = state.runs.iter();
-        let (uid, _) = runs.find(|(_, run)| run.id == name.id && run.seen.job == name.job)?;
+        let (uid, _) = state.runs.iter().find(|(_, run)| run.is_named(name))?;
         Some(Uid::clone(uid))
     }
 }
@@ -278,7 +277,6 @@ fn read_run(job: Job) -> Option<JobEvent> {
 mod tests {
     use serde_json::json;
     use slimfaas_kube_objects::fixtures::decoded;
-    use slimfaas_model::id::RunId;
 
     use super::*;
 
@@ -299,29 +297,6 @@ mod tests {
             names: Some([namespace.into()].into()),
             listing: Listing::COMPLETE,
         }
-    }
-
-    #[test]
-    fn a_run_has_the_uid_of_the_job_in_its_own_namespace() {
-        let name_in = |namespace: &str| RunName {
-            id: RunId([1; 16]),
-            job: FunctionId::new(namespace, "report"),
-        };
-        let jobs = KubeJobs::new();
-        for namespace in ["intruder", "shop"] {
-            let name = name_in(namespace);
-            let job = json!({"metadata": {
-                "uid": namespace, "namespace": namespace, "name": name.text(),
-                "labels": {
-                    "slimfaas-job-name": "report",
-                    "slimfaas-job-element-id": name.id.to_string(),
-                },
-            }});
-            let event = read_run(decoded(&job)).unwrap();
-            jobs.apply(vec![event], &MissingPermissions::default());
-        }
-
-        assert_eq!(jobs.job_uid(&name_in("shop")).as_deref(), Some("shop"));
     }
 
     #[test]

@@ -69,6 +69,11 @@ impl ObservedRun {
         })
     }
 
+    /// Returns whether this is the run `name`. The id is no proof, since any tenant can copy it.
+    pub(super) fn is_named(&self, name: &RunName) -> bool {
+        self.id == name.id && self.seen.job == name.job
+    }
+
     /// Returns the run of the Job with this UID, with what its pods and Events add.
     pub(super) fn refined(&self, uid: &str, index: &Index) -> SeenRun {
         let mut seen = self.seen.clone();
@@ -186,6 +191,20 @@ mod tests {
 
         job["metadata"]["name"] = json!("copy");
         assert!(ObservedRun::of(&decoded(&job)).is_none());
+    }
+
+    #[test]
+    fn a_job_is_not_the_run_of_another_namespace() {
+        let job = json!({"metadata": metadata()});
+        let run = ObservedRun::of(&decoded(&job)).expect("a run");
+
+        for (namespace, expected) in [("demo", true), ("shop", false)] {
+            let name = RunName {
+                id: run.id,
+                job: FunctionId::new(namespace, "report"),
+            };
+            assert_eq!(run.is_named(&name), expected, "{namespace}");
+        }
     }
 
     #[test]

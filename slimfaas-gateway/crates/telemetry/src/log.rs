@@ -1,13 +1,16 @@
 //! Log lines on standard error, as text for people or JSON for machines, and optionally over OTLP.
 
-use std::io::IsTerminal;
+use std::io::{IsTerminal, stderr};
 use std::sync::{Arc, OnceLock};
 
 use opentelemetry_appender_tracing::layer::OpenTelemetryTracingBridge;
 use opentelemetry_sdk::logs::{SdkLogger, SdkLoggerProvider};
 use slimfaas_config::{Config, Log, LogFormat};
 use tracing::Subscriber;
+use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::filter::ParseError;
+use tracing_subscriber::fmt::MakeWriter;
+use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt as _;
@@ -61,7 +64,8 @@ pub fn start_exported(config: &Config, backlog_bytes: usize) -> Result<(), LogEr
 
     // The process has no logger yet for the warnings about the exporter's files.
     let early_log = tracing_subscriber::registry().with(filter(&config.log)?);
-    let queue = tracing::subscriber::with_default(early_log.with(lines(&config.log)), || {
+    let early_log = early_log.with(lines(&config.log, stderr));
+    let queue = tracing::subscriber::with_default(early_log, || {
         let queue = LogQueue::start(target, config.otlp.log_batches, backlog_bytes / 4);
         otlp::warn_unless_started("logs", queue)
     });
@@ -87,7 +91,7 @@ fn install(
     tracing_subscriber::registry()
         .with(filter(log)?)
         .with(bridge)
-        .with(lines(log))
+        .with(lines(log, stderr))
         .init();
     Ok(())
 }
@@ -107,23 +111,67 @@ fn filter(log: &Log) -> Result<EnvFilter, LogError> {
         .map_err(|error| LogError::Filter(log.filter.clone(), error))
 }
 
-fn lines<S>(log: &Log) -> Box<dyn Layer<S> + Send + Sync>
+fn lines<S, W>(log: &Log, output: W) -> Box<dyn Layer<S> + Send + Sync>
 where
     S: Subscriber + for<'span> LookupSpan<'span>,
+    W: for<'writer> MakeWriter<'writer> + Send + Sync + 'static,
 {
-    let lines = fmt::layer().with_writer(std::io::stderr);
+    let lines = fmt::layer().with_writer(output);
     match log.format {
-        LogFormat::Text => {
-            let uses_color = std::io::stderr().is_terminal() && !log.no_color;
-            lines.with_ansi(uses_color).boxed()
-        }
+        LogFormat::Text if stderr().is_terminal() && !log.no_color => lines.with_ansi(true).boxed(),
+        LogFormat::Text => lines.with_ansi(false).fmt_fields(EscapedFields).boxed(),
         LogFormat::Json => lines.json().flatten_event(true).boxed(),
+    }
+}
+
+/// Escapes the control characters of a message and its fields. They may quote a tenant's text, which
+/// could otherwise forge a line.
+struct EscapedFields;
+
+impl<'writer> FormatFields<'writer> for EscapedFields {
+    fn format_fields<R: RecordFields>(
+        &self,
+        mut writer: Writer<'writer>,
+        fields: R,
+    ) -> std::fmt::Result {
+        let mut text = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+
+        for character in text.chars() {
+            if character.is_control() {
+                write!(writer, "{}", character.escape_default())?;
+            } else {
+                writer.write_char(character)?;
+            }
+        }
+        Ok(())
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn quoted_text_cannot_forge_a_line() {
+        let log = Log {
+            filter: String::new(),
+            format: LogFormat::Text,
+            no_color: true,
+        };
+        let (reader, writer) = std::io::pipe().expect("a pipe");
+        let subscriber = tracing_subscriber::registry().with(lines(&log, Arc::new(writer)));
+
+        tracing::subscriber::with_default(subscriber, || {
+            let field = "a\nERROR forged";
+            let dependency = "b\r\x1b[2J";
+            tracing::warn!(%dependency, "unknown field {field}");
+        });
+
+        let output = std::io::read_to_string(reader).expect("text");
+        let expected = r"unknown field a\nERROR forged dependency=b\r\u{1b}[2J";
+        assert!(output.trim_end().ends_with(expected), "{output:?}");
+    }
 
     #[test]
     fn openraft_logs_only_if_it_is_named() {

@@ -87,7 +87,13 @@ pub fn print(text: &(impl AsRef<[u8]> + ?Sized)) -> Result<()> {
 
 /// Prints a remark that is not part of the result.
 pub fn note(text: &str) {
-    let _ = writeln!(io::stderr(), "{text}");
+    let _ = write_note(io::stderr(), text);
+}
+
+/// Errors may quote what a tenant has written, so control characters within lines are removed.
+fn write_note(mut out: impl Write, text: &str) -> io::Result<()> {
+    let lines: Vec<String> = text.split('\n').map(printable).collect();
+    writeln!(out, "{}", lines.join("\n"))
 }
 
 /// Returns the warning for output that lacks the counts of these gateways, if there are any.
@@ -180,6 +186,15 @@ pub fn format_bytes(bytes: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn errors_cannot_control_the_terminal() {
+        let mut out = Vec::new();
+
+        write_note(&mut out, "unknown variant `\x1b[2J`\n  at line 1").unwrap();
+
+        assert_eq!(out, b"unknown variant ` [2J`\n  at line 1\n");
+    }
 
     #[test]
     fn cells_cannot_break_the_table_or_the_terminal() {

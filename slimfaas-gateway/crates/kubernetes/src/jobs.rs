@@ -21,7 +21,7 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_orchestrator::jobs::{DiscoveredJobs, RunName};
 use slimfaas_orchestrator::seen_runs::{SeenRuns, index_runs};
 use slimfaas_platform::workers::send_if_changed;
-use slimfaas_registry::listing::Listing;
+use slimfaas_registry::listing::{Excess, ListState, Listing, NAMESPACE_SCHEDULES_MAX};
 use tokio::sync::{Notify, watch};
 
 use self::object::CronJobDefinition;
@@ -48,6 +48,8 @@ struct JobsState {
     are_runs_listed: bool,
     /// A copy from the index, so that definitions are published without its lock.
     served: ServedNamespaces,
+    /// The gateway's namespace, which has no budget.
+    own_namespace: Arc<str>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
@@ -79,13 +81,14 @@ impl Charged for JobEvent {
 }
 
 impl KubeJobs {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(own_namespace: &str) -> Self {
         let state = JobsState {
             definitions: BTreeMap::new(),
             runs: BTreeMap::new(),
             are_definitions_listed: false,
             are_runs_listed: false,
             served: ServedNamespaces::NONE,
+            own_namespace: own_namespace.into(),
         };
 
         Self {
@@ -136,15 +139,19 @@ impl KubeJobs {
     }
 
     fn publish_definitions(&self, state: &JobsState) {
+        let within_budget = state.listing_by_schedules();
+        self.warn_of_excess(&within_budget);
+
         let jobs = state
             .definitions
             .values()
             .filter(|definition| state.served.includes(&definition.id.namespace))
+            .filter(|definition| within_budget.covers(&definition.id.namespace))
             .map(|definition| (definition.id.clone(), definition.job.clone()))
             .collect();
 
         let listing = if state.are_definitions_listed {
-            state.served.listing.clone()
+            state.served.listing.intersection(&within_budget)
         } else {
             Listing::Nothing
         };
@@ -152,6 +159,17 @@ impl KubeJobs {
             &self.definitions,
             Arc::new(DiscoveredJobs { listing, jobs }),
         );
+    }
+
+    /// Logs the namespaces that `within_budget` leaves out, unless that is already published.
+    fn warn_of_excess(&self, within_budget: &Listing) {
+        let published = self.definitions.borrow().listing.clone();
+        for namespace in within_budget.unlisted() {
+            if published.excess(namespace).is_none() {
+                let excess = Excess::Schedules;
+                tracing::warn!(%namespace, "stopped serving the jobs of a namespace: {excess}");
+            }
+        }
     }
 
     /// Publishes the runs of the served namespaces, with what the `index` knows of their pods.
@@ -214,6 +232,25 @@ impl JobsState {
                 false
             }
         }
+    }
+
+    /// Returns the listing without the served namespaces whose jobs have too many schedules.
+    fn listing_by_schedules(&self) -> Listing {
+        let mut counts: BTreeMap<&Arc<str>, usize> = BTreeMap::new();
+        for definition in self.definitions.values() {
+            let count = counts.entry(&definition.id.namespace).or_default();
+            *count += definition.job.spec.schedules.len();
+        }
+
+        let mut unlisted = BTreeMap::new();
+        for (namespace, count) in counts {
+            let has_budget = *namespace != self.own_namespace && self.served.includes(namespace);
+            if has_budget && count > NAMESPACE_SCHEDULES_MAX {
+                let state = ListState::NotEvaluable(Excess::Schedules);
+                unlisted.insert(Arc::clone(namespace), state);
+            }
+        }
+        Listing::AllExcept(unlisted)
     }
 
     /// Stores a definition, and returns whether the published ones are outdated. Most updates of
@@ -301,7 +338,7 @@ mod tests {
 
     #[test]
     fn definitions_are_published_again_only_if_a_served_one_has_changed() {
-        let jobs = KubeJobs::new();
+        let jobs = KubeJobs::new("slimfaas");
         jobs.set_served(serving("shop"));
 
         for (namespace, image, expected) in [
@@ -321,5 +358,49 @@ mod tests {
         jobs.set_served(serving("bank"));
         let published = Vec::from_iter(jobs.definitions.borrow().jobs.keys().cloned());
         assert_eq!(published, [FunctionId::new("bank", "report")]);
+    }
+
+    /// Defines the job with this `number`, which has 500 schedules.
+    fn scheduled(namespace: &str, number: usize) -> JobEvent {
+        let schedules = json!(vec![json!({"Schedule": "0 4 * * *"}); 500]).to_string();
+        let pod = json!({"spec": {"containers": [{"name": "main", "image": "report"}]}});
+        let object = json!({
+            "metadata": {
+                "uid": format!("{namespace}-{number}"),
+                "namespace": namespace,
+                "name": format!("report-{number}"),
+                "annotations": {"SlimFaas/Job": "true", "SlimFaas/Schedules": schedules},
+            },
+            "spec": {"schedule": "0 0 * * *", "suspend": true, "jobTemplate": {"spec": {"template": pod}}},
+        });
+        read_definition(decoded(&object)).unwrap()
+    }
+
+    #[test]
+    fn the_jobs_of_a_tenant_with_too_many_schedules_are_not_listed() {
+        let permissions = MissingPermissions::default();
+        let jobs = KubeJobs::new("slimfaas");
+        jobs.set_served(ServedNamespaces {
+            names: None,
+            listing: Listing::COMPLETE,
+        });
+
+        let mut events = vec![JobEvent::Notice(JobResource::CronJobs, WatchNotice::Listed)];
+        for (namespace, count) in [("shop", 4), ("rival", 5), ("slimfaas", 5)] {
+            events.extend((0..count).map(|number| scheduled(namespace, number)));
+        }
+        jobs.apply(events, &permissions);
+
+        let published = Arc::clone(&jobs.definitions.borrow());
+        assert_eq!(published.listing.excess("rival"), Some(Excess::Schedules));
+        assert_eq!(published.jobs.len(), 4 + 5);
+
+        let gone = WatchNotice::Gone("rival-0".into());
+        let events = vec![JobEvent::Notice(JobResource::CronJobs, gone)];
+        jobs.apply(events, &permissions);
+
+        let published = Arc::clone(&jobs.definitions.borrow());
+        assert_eq!(published.listing, Listing::COMPLETE);
+        assert_eq!(published.jobs.len(), 4 + 4 + 5);
     }
 }

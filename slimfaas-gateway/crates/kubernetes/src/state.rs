@@ -171,7 +171,7 @@ impl KubeOrchestrator {
 
         Arc::new(Self {
             clients,
-            jobs: KubeJobs::new(),
+            jobs: KubeJobs::new(&namespaces.own),
             namespaces,
             options,
             registry,

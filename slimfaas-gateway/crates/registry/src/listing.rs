@@ -3,6 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+/// Maximum number of schedules of a namespace's functions, and again of its jobs. The store's
+/// leader evaluates each kind in one pass that is not interrupted.
+pub const NAMESPACE_SCHEDULES_MAX: usize = 2000;
+
 /// The namespaces in which an orchestrator knows all objects of some kind.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Listing {
@@ -49,6 +53,12 @@ pub enum Excess {
          fewer dependencies, or split the namespace"
     )]
     Dependencies,
+    /// The work of evaluating cron schedules; see [`NAMESPACE_SCHEDULES_MAX`].
+    #[error(
+        "it has too many entries in SlimFaas/ScheduledCalls or SlimFaas/Schedules; remove \
+         schedules, or split the namespace"
+    )]
+    Schedules,
     /// The time for applying its changes.
     #[error("its objects change too often; stop the client that keeps rewriting them")]
     Churn,

@@ -1,14 +1,15 @@
 //! Estimates the work that a namespace causes, before any of it is done. Pure.
 //!
 //! The budget of memory bounds all that is linear in a namespace's objects. This file bounds the
-//! products. It counts steps, such as the comparison of one label, instead of time, so that all
-//! gateways reach the same result however busy they are.
+//! products, and the schedules, which are small but slow to evaluate. It counts steps, such as the
+//! comparison of one label, instead of time, so that all gateways reach the same result however
+//! busy they are.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use slimfaas_model::spec::{Dependency, FunctionSpec};
-use slimfaas_registry::listing::Excess;
+use slimfaas_registry::listing::{Excess, NAMESPACE_SCHEDULES_MAX};
 
 use super::{Index, parse};
 
@@ -33,6 +34,7 @@ pub(super) fn check(index: &Index, namespace: &Arc<str>) -> Result<(), Excess> {
 
     let mut specs = SpecsByName::new();
     let mut steps = 0_usize;
+    let mut schedules = 0_usize;
     for tracked in index.workloads.in_namespace(namespace) {
         let workload = &tracked.workload;
         let spec = match &tracked.parsed {
@@ -53,9 +55,13 @@ pub(super) fn check(index: &Index, namespace: &Arc<str>) -> Result<(), Excess> {
         if steps > TOTAL_STEPS_MAX || ports * service_ports > UNINTERRUPTED_STEPS_MAX {
             return Err(Excess::Selectors);
         }
+        schedules += spec.durable.schedules.len();
         specs.entry(&workload.id.name).or_default().push(spec);
     }
 
+    if schedules > NAMESPACE_SCHEDULES_MAX {
+        return Err(Excess::Schedules);
+    }
     if scaler_steps(&specs) > UNINTERRUPTED_STEPS_MAX {
         return Err(Excess::Dependencies);
     }

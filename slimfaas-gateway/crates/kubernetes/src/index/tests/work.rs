@@ -96,6 +96,18 @@ fn chains_of_dependencies_and_groups_are_limited() {
 }
 
 #[test]
+fn the_schedules_of_all_functions_are_limited() {
+    let calls = json!(vec![json!({"Schedule": "0 4 * * *"}); 16]).to_string();
+    let scheduled = |_| json!({"SlimFaas/ScheduledCalls": calls});
+
+    assert_eq!(excess(&with_functions(125, scheduled)), None);
+    assert_eq!(
+        excess(&with_functions(126, scheduled)),
+        Some(Excess::Schedules)
+    );
+}
+
+#[test]
 fn many_changes_of_services_cost_one_parse_of_their_function() {
     let mut index = with_functions(10, |_| json!({}));
     index.set_served([DEMO.into()].into(), Listing::COMPLETE);

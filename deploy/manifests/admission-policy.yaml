@@ -139,12 +139,12 @@ spec:
     - name: deletesOwnRoute
       expression: >-
         request.operation == 'DELETE' && oldObject.metadata.?ownerReferences.orValue([]).exists(owner,
-        owner.kind == 'ClusterRoleBinding' && owner.name == 'slimfaas-slimfaas')
+        owner.kind == 'ClusterRoleBinding' && owner.name == 'slimfaas-services.slimfaas')
     # Kubernetes deletes the gateway's EndpointSlices and Services with one of these owners.
     - name: installationOwners
       expression: >-
         object.metadata.?ownerReferences.orValue([]).filter(owner, owner.apiVersion == 'rbac.authorization.k8s.io/v1'
-        && owner.kind + '/' + owner.name in ['ClusterRoleBinding/slimfaas-slimfaas', 'RoleBinding/slimfaas-services'])
+        && owner.kind + '/' + owner.name in ['ClusterRoleBinding/slimfaas-services.slimfaas', 'RoleBinding/slimfaas-services'])
     # The labels that a request adds to a ConfigMap. Those that a mutating webhook adds have no field manager.
     - name: labels
       expression: object.metadata.?labels.orValue({})

@@ -244,10 +244,10 @@ rules:
   - apiGroups: [policy.networking.k8s.io]
     resources: [clusternetworkpolicies]
     verbs: [list, watch]
-  # The ClusterRoleBinding owns the EndpointSlices of labelled namespaces, so that they are deleted with it.
+  # The gateway reads the UID of the owner of its EndpointSlices.
   - apiGroups: [rbac.authorization.k8s.io]
     resources: [clusterrolebindings]
-    resourceNames: [slimfaas-slimfaas]
+    resourceNames: [slimfaas-services.slimfaas]
     verbs: [get]
 ---
 # Source: slimfaas/templates/cluster-roles.yaml
@@ -324,6 +324,19 @@ metadata:
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: slimfaas-slimfaas}
 subjects:
   - {kind: ServiceAccount, name: slimfaas, namespace: "slimfaas"}
+---
+# Source: slimfaas/templates/cluster-roles.yaml
+# This binding grants nothing. It owns the EndpointSlices and wake Services of labelled namespaces, so that Kubernetes deletes
+# them at an uninstall, and when `services.enabled` is turned off.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: slimfaas-services.slimfaas
+  labels:
+    app.kubernetes.io/name: slimfaas
+    app.kubernetes.io/instance: "slimfaas"
+    app.kubernetes.io/version: "0.1.0"
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: slimfaas-slimfaas}
 ---
 # Source: slimfaas/charts/agent/templates/rbac.yaml
 apiVersion: rbac.authorization.k8s.io/v1

@@ -236,6 +236,7 @@ impl Drop for TestedInstallation {
         let jobs = format!("slimfaas-jobs.{namespace}");
         let logs = format!("slimfaas-logs.{namespace}");
         let view = format!("slimfaas-view.{namespace}");
+        let services = format!("slimfaas-services.{namespace}");
         let delete = [
             "delete",
             "--ignore-not-found",
@@ -244,6 +245,7 @@ impl Drop for TestedInstallation {
             &jobs,
             &logs,
             &view,
+            &services,
             namespace,
         ];
         if let Err(error) = self.0.kubectl(&delete) {

@@ -42,6 +42,29 @@ fn hook_events(installed: &Value, values: &Value) -> Result<Value> {
     Ok(find(&rendered, UPGRADE_HOOK)?["metadata"]["annotations"]["helm.sh/hook"].clone())
 }
 
+/// Gateways without `services.enabled` may neither list nor delete EndpointSlices, so only the
+/// garbage collector can take their former addresses out of the tenants' Services.
+#[test]
+fn turning_services_off_removes_the_owners_of_all_slices() -> Result<()> {
+    if renderer("turning_services_off_removes_the_owners").is_none() {
+        return Ok(());
+    }
+    let [chart, _agent] = charts();
+
+    for is_enabled in [true, false] {
+        let values = json!({"services": {"enabled": is_enabled}});
+        let rendered = render_with_hooks(&chart, &values)?;
+
+        for owner in [
+            "RoleBinding/default/slimfaas-services",
+            "ClusterRoleBinding//slimfaas-services.default",
+        ] {
+            assert_eq!(find(&rendered, owner).is_ok(), is_enabled, "{owner}");
+        }
+    }
+    Ok(())
+}
+
 #[test]
 fn an_upgrade_runs_the_hook_if_it_changes_what_the_gateways_can_wake() -> Result<()> {
     if renderer("an_upgrade_runs_the_hook").is_none() {

@@ -1,5 +1,6 @@
 {{- with include "slimfaas.namespaceLabel" . }}
 {{- $name := printf "slimfaas-%s" $.Release.Namespace }}
+{{- $routeOwner := printf "slimfaas-services.%s" $.Release.Namespace }}
 {{- $label := splitList "=" . }}
 {{- $groups := list "" "apps" "batch" "discovery.k8s.io" "events.k8s.io" }}
 
@@ -175,13 +176,13 @@ spec:
     - name: deletesOwnRoute
       expression: >-
         request.operation == 'DELETE' && oldObject.metadata.?ownerReferences.orValue([]).exists(owner,
-        owner.kind == 'ClusterRoleBinding' && owner.name == '{{ $name }}')
+        owner.kind == 'ClusterRoleBinding' && owner.name == '{{ $routeOwner }}')
 
     # Kubernetes deletes the gateway's EndpointSlices and Services with one of these owners.
     - name: installationOwners
       expression: >-
         object.metadata.?ownerReferences.orValue([]).filter(owner, owner.apiVersion == 'rbac.authorization.k8s.io/v1'
-        && owner.kind + '/' + owner.name in ['ClusterRoleBinding/{{ $name }}', 'RoleBinding/slimfaas-services'])
+        && owner.kind + '/' + owner.name in ['ClusterRoleBinding/{{ $routeOwner }}', 'RoleBinding/slimfaas-services'])
 
     # The labels that a request adds to a ConfigMap. Those that a mutating webhook adds have no field manager.
     - name: labels

@@ -28,10 +28,10 @@ rules:
   {{- include "slimfaas.serviceRules" $ | nindent 2 }}
   # Under a cluster-wide policy, the gateway relays only the callers that a Namespace names.
   {{- include "slimfaas.policyRules" (list $ "Cluster") | trim | nindent 2 }}
-  # The ClusterRoleBinding owns the EndpointSlices of labelled namespaces, so that they are deleted with it.
+  # The gateway reads the UID of the owner of its EndpointSlices.
   - apiGroups: [rbac.authorization.k8s.io]
     resources: [clusterrolebindings]
-    resourceNames: [{{ $name }}]
+    resourceNames: [slimfaas-services.{{ $.Release.Namespace }}]
     verbs: [get]
   {{- end }}
   {{- if $.Values.releaseRequests.enabled }}
@@ -52,6 +52,17 @@ metadata:
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: {{ $name }}}
 subjects:
   - {kind: ServiceAccount, name: slimfaas, namespace: {{ $.Release.Namespace | quote }}}
+{{- if include "slimfaas.wakesByServices" $ }}
+---
+# This binding grants nothing. It owns the EndpointSlices and wake Services of labelled namespaces, so that Kubernetes deletes
+# them at an uninstall, and when `services.enabled` is turned off.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: slimfaas-services.{{ $.Release.Namespace }}
+  labels: {{- include "slimfaas.labels" $ | nindent 4 }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: {{ $name }}}
+{{- end }}
 ---
 # Commands tell the gateways from a tenant's pods by their binding. This adds the permission to the roles view, edit and admin.
 apiVersion: rbac.authorization.k8s.io/v1

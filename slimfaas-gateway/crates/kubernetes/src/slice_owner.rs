@@ -1,5 +1,6 @@
-//! Names the owner of the gateways' EndpointSlices and wake Services. It is a binding of the
-//! gateways' permissions, so that Kubernetes deletes these objects at an uninstallation.
+//! Names the owner of the gateways' EndpointSlices and wake Services. It is a binding that the
+//! chart has only while Services may wake functions, so that Kubernetes deletes these objects once
+//! no gateway maintains them.
 
 use std::sync::Arc;
 
@@ -8,7 +9,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::{Api, Client, Resource};
 use slimfaas_kube_objects::namespaces::NamespaceSelection;
 
-/// Name of the RoleBinding in the gateway's own namespace.
+/// Name of the RoleBinding in the gateway's own namespace. The name of the ClusterRoleBinding adds
+/// a dot and that namespace.
 const ROLE_BINDING: &str = "slimfaas-services";
 
 pub(crate) enum SliceOwner {
@@ -28,7 +30,7 @@ impl SliceOwner {
             let namespace = Arc::clone(namespace);
             Self::RoleBinding { namespace }
         } else {
-            let name = format!("slimfaas-{}", served.own);
+            let name = format!("{ROLE_BINDING}.{}", served.own);
             Self::ClusterRoleBinding { name }
         }
     }

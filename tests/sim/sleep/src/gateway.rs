@@ -237,7 +237,8 @@ fn options(config: &Config, ordinal: usize) -> KubeOptions {
 
 /// Creates the objects of the chart that the gateways read.
 pub(crate) fn install(api: &mut ApiServerModel, replicas: usize) {
-    let binding = ObjectKey::new("clusterrolebindings", "", &format!("slimfaas-{GATEWAYS}"));
+    let name = format!("slimfaas-services.{GATEWAYS}");
+    let binding = ObjectKey::new("clusterrolebindings", "", &name);
     api.merge(&binding, &json!({}));
     api.merge(&ObjectKey::new("namespaces", "", GATEWAYS), &json!({}));
 

@@ -165,7 +165,7 @@ keep its EndpointSlices, Services or ConfigMaps from being deleted:
   - PATCH discovery.k8s.io/endpointslices/slimfaas-web:
       metadata:
         ownerReferences:
-          - {apiVersion: rbac.authorization.k8s.io/v1, kind: ClusterRoleBinding, name: slimfaas-slimfaas, uid: binding}
+          - {apiVersion: rbac.authorization.k8s.io/v1, kind: ClusterRoleBinding, name: slimfaas-services.slimfaas, uid: binding}
           - {apiVersion: v1, kind: Service, name: web, uid: web}
   - POST core/services/slimfaas-wake-web: {metadata: {ownerReferences: []}}
   - POST core/services/slimfaas-wake-web: {metadata: {finalizers: [example.com/keep]}}

@@ -14,7 +14,7 @@ core/services/slimfaas-wake-web:
   <<: *service
   metadata:
     ownerReferences: &installation
-      - {apiVersion: rbac.authorization.k8s.io/v1, kind: ClusterRoleBinding, name: slimfaas-slimfaas, uid: binding}
+      - {apiVersion: rbac.authorization.k8s.io/v1, kind: ClusterRoleBinding, name: slimfaas-services.slimfaas, uid: binding}
 
 discovery.k8s.io/endpointslices/web:
   kind: EndpointSlice

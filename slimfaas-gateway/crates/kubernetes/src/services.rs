@@ -302,6 +302,10 @@ impl SwitchWorker {
         let Some(range) = &self.kube.options.service_ports else {
             return;
         };
+        // A forged slice would get another's port, and keep it, merely by being listed first.
+        if self.awaits_list {
+            return;
+        }
 
         let index = self.kube.index();
         let slices = self.served_slices(&index);
@@ -946,5 +950,71 @@ fn ignore_status<T>(code: u16, result: kube::Result<T>) -> kube::Result<()> {
     match result {
         Err(kube::Error::Api(status)) if status.code == code => Ok(()),
         result => result.map(drop),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+
+    use kube::client::Body;
+    use slimfaas_config::url_template::UrlTemplates;
+    use slimfaas_kube_objects::client::ApiClients;
+    use slimfaas_kube_objects::services::slice::SlicePort;
+    use slimfaas_registry::Registry;
+
+    use super::*;
+    use crate::state::KubeOptions;
+
+    fn worker() -> SwitchWorker {
+        let options = KubeOptions {
+            namespace: "slimfaas".to_owned(),
+            namespace_label: None,
+            namespace_policy: None,
+            workload_kinds: Vec::new(),
+            policy_kinds: &[],
+            connect: trial::connect_by_tcp,
+            templates: UrlTemplates::parse("http://{pod_ip}:{pod_port}", None).unwrap(),
+            pod_name: "slimfaas-0".to_owned(),
+            peer_port: 1,
+            service_ports: Some(20_000..=20_009),
+            release_percent: 0,
+            configured_jobs: Vec::new(),
+            memory_limit: None,
+        };
+        let server = tower::service_fn(|_: http::Request<Body>| async {
+            Ok::<_, Infallible>(http::Response::new(Body::empty()))
+        });
+        let clients = ApiClients::of_client(&Client::new(server, "slimfaas"));
+
+        let registry = Registry::new("slimfaas");
+        SwitchWorker::new(KubeOrchestrator::new(clients, options, registry))
+    }
+
+    fn slice_with_port(namespace: &str, number: u16) -> SliceChange {
+        let function = FunctionId::new(namespace, "web");
+        let mut slice = ServiceSlice::new(&function, "web", RoutePath::Switched, false);
+        slice.ports.push(SlicePort {
+            name: String::new(),
+            number,
+            pod_port: Some(80),
+        });
+        SliceChange::Applied(namespace.into(), Box::new(slice))
+    }
+
+    #[tokio::test]
+    async fn a_forged_slice_takes_no_port_by_being_listed_first() {
+        let mut worker = worker();
+
+        worker.observe(vec![slice_with_port("evil", 20_000)]);
+        worker.observe(vec![
+            slice_with_port("shop", 20_000),
+            slice_with_port("toys", 20_001),
+            SliceChange::Notice(WatchNotice::Listed),
+        ]);
+
+        let ports = worker.kube.registry.service_ports();
+        let published = Vec::from_iter(ports.borrow().keys().copied());
+        assert_eq!(published, [20_001]);
     }
 }

@@ -17,7 +17,9 @@ const CONCURRENT_MIN: usize = 3;
 /// can arrive while it is being stored.
 const AWAITED_MAX: usize = 32;
 
-const ITEMS_MAX: usize = 1024;
+/// A follower gets the replies to its batch in one answer, which the peer port limits to 16 KiB. The
+/// longest reply has 34 bytes.
+const ITEMS_MAX: usize = 448;
 
 /// Longer durations are stalls, which say nothing about the next batch.
 const BATCH_TIME_MAX: Duration = Duration::from_millis(20);
@@ -75,7 +77,35 @@ impl<T> Batcher<T> {
 
 #[cfg(test)]
 mod tests {
+    use slimfaas_model::codec::Codec;
+    use slimfaas_model::queue::call::CallSecret;
+    use slimfaas_peer::CallKind;
+
     use super::*;
+    use crate::raft::links::served;
+    use crate::state::entry::BatchReply;
+    use crate::state::queue::command::Reply;
+
+    #[tokio::test]
+    async fn the_replies_to_a_batch_of_repeated_calls_fit_the_leaders_answer() {
+        const CALLERS: usize = 2000;
+        let longest_reply = Reply::Duplicate {
+            id: [u8::MAX; 16],
+            secret: Some(CallSecret {
+                bytes: [u8::MAX; 16],
+            }),
+        };
+        let (sender, items) = mpsc::channel(CALLERS);
+        for _ in 0..CALLERS {
+            sender.try_send(longest_reply).unwrap();
+        }
+
+        let mut batcher = Batcher::new(items, usize::MAX, 50);
+        let replies = batcher.next(|_| 1).await.unwrap();
+
+        let answer = served(&BatchReply::Applied(replies).to_row());
+        assert!(answer.len() <= CallKind::Raft.limits().reply);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn waits_only_for_missing_concurrent_items() {

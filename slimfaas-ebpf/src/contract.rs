@@ -265,7 +265,7 @@ record! {
     pub struct SocketTag: 8 bytes {
         /// Identity of the connecting process.
         0 => identity: Identity,
-        /// `tag::TagCheck` as a number.
+        /// `tag::TagCheck` as a number, with a further bit on a connecting socket.
         4 => check: u32,
     }
 }

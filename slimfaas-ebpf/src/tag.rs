@@ -246,6 +246,40 @@ impl TagCheck {
     }
 }
 
+impl SocketTag {
+    /// Bit of `check` that marks the identity of the socket's own process.
+    const OWN: u32 = 1 << 8;
+
+    /// Returns the value for a socket that a process with this identity connects.
+    #[inline(always)]
+    pub const fn of_process(identity: Identity) -> Self {
+        Self {
+            identity,
+            check: TagCheck::VALID | Self::OWN,
+        }
+    }
+
+    /// Returns the identity for the socket's SYN. That is never the caller of an accepted socket,
+    /// which a server can disconnect with `AF_UNSPEC` and then connect elsewhere.
+    #[inline(always)]
+    pub fn identity_to_sign(self) -> Option<Identity> {
+        if self == Self::of_process(self.identity) && self.identity != Identity::NONE {
+            Some(self.identity)
+        } else {
+            None
+        }
+    }
+
+    /// Decodes the identity of the process that has opened the socket's connection, at either end.
+    #[inline(always)]
+    pub const fn caller(self) -> TagCheck {
+        TagCheck::load(Self {
+            check: self.check & !Self::OWN,
+            ..self
+        })
+    }
+}
+
 /// Checks the search result of a SYN with this initial sequence number.
 #[inline(always)]
 pub fn verify(found: TagOption, isn: u32, keys: &TagKeys) -> TagCheck {

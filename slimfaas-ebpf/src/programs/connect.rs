@@ -7,7 +7,9 @@ use core::ptr::{read_volatile, write_volatile};
 use aya_ebpf::bindings::bpf_sock_addr;
 use aya_ebpf::macros::cgroup_sock_addr;
 use aya_ebpf::programs::SockAddrContext;
-use slimfaas_ebpf::contract::{ANONYMOUS_PRIORITY, Destination, Identity, SourceAddress};
+use slimfaas_ebpf::contract::{
+    ANONYMOUS_PRIORITY, Destination, Identity, SocketTag, SourceAddress,
+};
 use slimfaas_ebpf::policy;
 use slimfaas_ebpf::tag::{self, TagCheck};
 
@@ -87,7 +89,7 @@ fn remember_identity(call: *mut bpf_sock_addr, destination: u32) -> Option<Ident
 
     // Unidentified processes need no storage, unless they use a socket with an identity.
     if identity != Identity::NONE || maps::socket_tag(socket).is_some() {
-        maps::keep_socket_tag(socket, TagCheck::Valid(identity).store());
+        maps::keep_socket_tag(socket, SocketTag::of_process(identity));
     }
     Some(process)
 }

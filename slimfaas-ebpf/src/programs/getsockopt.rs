@@ -5,7 +5,7 @@ use core::ptr;
 
 use aya_ebpf::macros::cgroup_sockopt;
 use aya_ebpf::programs::SockoptContext;
-use slimfaas_ebpf::contract::{CallerReply, SOCKOPT_CALLER, SOCKOPT_LEVEL};
+use slimfaas_ebpf::contract::{CallerReply, SOCKOPT_CALLER, SOCKOPT_LEVEL, SocketTag};
 use slimfaas_ebpf::policy;
 use slimfaas_ebpf::tag::TagCheck;
 
@@ -38,7 +38,7 @@ pub(crate) fn answer_caller(context: SockoptContext) -> i32 {
             return PROCEED;
         }
 
-        let check = maps::socket_tag(socket).map_or(TagCheck::Untagged, TagCheck::load);
+        let check = maps::socket_tag(socket).map_or(TagCheck::Untagged, SocketTag::caller);
         *(start as *mut CallerReply) = policy::answer_caller(check, maps::known(check));
         // Replaces the kernel's error for the unknown option with success.
         ptr::write_volatile(&raw mut (*option).retval, 0);

@@ -71,10 +71,7 @@ fn socket(ops: *mut bpf_sock_ops) -> Option<*mut bpf_sock> {
 /// The identity of a connecting socket, as stored by the connect programs.
 #[inline(always)]
 fn stored_identity(ops: *mut bpf_sock_ops) -> Option<Identity> {
-    match TagCheck::load(maps::socket_tag(socket(ops)?)?) {
-        TagCheck::Valid(identity) if identity != Identity::NONE => Some(identity),
-        _ => None,
-    }
+    maps::socket_tag(socket(ops)?)?.identity_to_sign()
 }
 
 #[inline(always)]

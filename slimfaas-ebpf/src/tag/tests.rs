@@ -251,6 +251,21 @@ fn check_round_trips_through_socket_storage() {
     );
 }
 
+#[test]
+fn only_the_identity_of_a_sockets_own_process_is_signed() {
+    let web = Identity(7);
+    let connecting = SocketTag::of_process(web);
+    let accepted = TagCheck::Valid(web).store();
+    let anonymous = SocketTag::of_process(Identity::NONE);
+
+    assert_eq!(connecting.identity_to_sign(), Some(web));
+    assert_eq!(accepted.identity_to_sign(), None);
+    assert_eq!(anonymous.identity_to_sign(), None);
+
+    assert_eq!(connecting.caller(), TagCheck::Valid(web));
+    assert_eq!(accepted.caller(), TagCheck::Valid(web));
+}
+
 fn any_key() -> impl Strategy<Value = Key> {
     any::<(u64, u64)>().prop_map(|(k0, k1)| Key { k0, k1 })
 }

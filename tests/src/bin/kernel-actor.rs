@@ -92,6 +92,7 @@ impl Actor {
                 self.connect_from(source.parse()?, address.parse()?)
             }
             ["connect-anonymously", address] => self.connect_anonymously(address.parse()?),
+            ["reuse-accepted", address] => self.reuse_accepted(address.parse()?),
             ["lend", address] => self.lend(address.parse()?),
             ["scrape"] => self.scrape(),
             ["peer"] => Ok(self.last_opened()?.peer_addr()?.to_string()),
@@ -271,6 +272,15 @@ impl Actor {
         let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
         socket.bind(&SocketAddr::new(source, 0).into())?;
         socket.connect_timeout(&address.into(), TIMEOUT)?;
+        self.opened.push(socket.into());
+        Ok("connected".to_owned())
+    }
+
+    /// Disconnects the last accepted socket, and connects it to `address`.
+    fn reuse_accepted(&mut self, address: SocketAddr) -> Result<String> {
+        let socket = Socket::from(self.accepted.take().context("nothing was accepted")?);
+        rustix::net::connect_unspec(&socket)?;
+        socket.connect(&address.into())?;
         self.opened.push(socket.into());
         Ok("connected".to_owned())
     }

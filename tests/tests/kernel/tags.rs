@@ -1,5 +1,7 @@
 //! The caller's identity, as the kernel reports it to the server.
 
+use std::collections::BTreeMap;
+
 use anyhow::Result;
 use slimfaas_ebpf::contract::{Counter, Identity, IdentityFlags, TagKeys, Verdict};
 
@@ -117,6 +119,32 @@ fn established_connections_work_and_a_retransmitted_syn_keeps_its_tag() {
         );
         assert_eq!(counted(&node, Counter::TagWritten)?, 3);
         assert_eq!(counted(&node, Counter::TagVerified)?, 2);
+        Ok(())
+    });
+}
+
+/// The server's node has no connect programs, as during a conflict with a network plugin.
+#[test]
+fn a_server_cannot_connect_with_the_identity_of_its_caller() {
+    with_fixture("a_server_cannot_connect_as_its_caller", |fixture| {
+        let network = fixture.network("n")?;
+        let mut here = fixture.node("here")?;
+        let mut web = here.pod("web", WEB)?.actor(&network)?;
+        let mut orders = here.pod("orders", ORDERS)?.actor(&network)?;
+
+        let mut there = fixture.bare_node("there", None)?;
+        let parents = there.parents();
+        there.attach_to(&BTreeMap::new(), &parents)?;
+        there.change(|state| state.keys = only(KEY))?;
+        let mut thief = there.pod("thief", Identity(999))?.actor(&network)?;
+
+        let port = thief.send("listen 127.0.0.1:0")?;
+        let caller = call(&mut web, &mut thief, &format!("127.0.0.1:{port}"));
+        check(&caller, WEB, Verdict::Foreign);
+
+        let port = orders.send("listen 127.0.0.1:0")?;
+        thief.send(&format!("reuse-accepted 127.0.0.1:{port}"))?;
+        check(&orders.accept()?, Identity::NONE, Verdict::Untagged);
         Ok(())
     });
 }

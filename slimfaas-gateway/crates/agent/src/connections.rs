@@ -37,10 +37,15 @@ const ACTIVITIES_MAX: usize = 512;
 const MEMBERS_MAX: usize = 32;
 /// Number of entries in the kernel's map of callers from which namespaces compete for it.
 const CROWDED_ENTRIES: usize = contract::CALLERS_MAX as usize / 4 * 3;
+/// Number of entries in the kernel's map of unidentified callers from which it may evict some. That
+/// begins long before the map is full, since each CPU reserves up to 128 entries.
+const EVICTING_SOURCES: usize = contract::SOURCES_MAX as usize / 8;
 /// Time for which a caller is still named after its last connection.
 const RECENT: Duration = Duration::from_secs(60);
 /// Time from which a connection without data counts as use, as it does at a gateway.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
+/// Time by which a caller's last change may lag that of its pod, since CPUs race to write both.
+const CHANGE_LAG_MAX: Duration = Duration::from_millis(100);
 
 /// A caller as the kernel counts it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -486,6 +491,27 @@ pub(crate) fn untracked(
     }
 }
 
+/// Returns whether the kernel has evicted the caller whose connection to a pod began or ended last.
+/// `callers` must be read after `total`. `sources` counts the unidentified callers of the node.
+///
+/// Any pod can flood their map from its loopback addresses. Only the total then shows the short
+/// connections to other pods.
+pub(crate) fn has_evicted_caller(
+    total: Connections,
+    callers: &BTreeMap<CallerKey, CallerConnections>,
+    sources: usize,
+    now: Duration,
+) -> bool {
+    let changed_at = Duration::from_nanos(total.changed_at);
+    // The agent itself removes the callers that are not recent.
+    if sources < EVICTING_SOURCES || changed_at + RECENT < now {
+        return false;
+    }
+
+    let latest = callers.values().map(|counts| counts.changed_at).max();
+    Duration::from_nanos(latest.unwrap_or(0)) + CHANGE_LAG_MAX < changed_at
+}
+
 /// Returns the namespace with the most entries in the kernel's map of callers, if that map is about
 /// to be full. All pods of a node share it.
 pub(crate) fn crowding_namespace<'a>(
@@ -833,5 +859,35 @@ mod tests {
 
         assert_eq!(untracked(total(3, 30), &callers), counts(1, 30));
         assert_eq!(untracked(total(1, 30), &callers).open, 0);
+    }
+
+    #[test]
+    fn a_closed_connection_is_noticed_after_the_eviction_of_its_caller() {
+        for (caller_ms, pod_ms, now_ms, expected) in [
+            (None::<u64>, 5000, 6000, true),
+            (Some(1000), 5000, 6000, true),
+            (None, 0, 6000, false),
+            (Some(5000), 5000, 6000, false),
+            (Some(4999), 5000, 6000, false),
+            (Some(5500), 5000, 6000, false),
+            // The caller has expired.
+            (None, 5000, 65_001, false),
+        ] {
+            let mut callers = BTreeMap::new();
+            if let Some(at) = caller_ms {
+                let counts = CallerConnections {
+                    changed_at: at * 1_000_000,
+                    ..CallerConnections::default()
+                };
+                callers.insert(WEB, counts);
+            }
+
+            let now = Duration::from_millis(now_ms);
+            let pod = total(0, pod_ms);
+            let is_evicted = has_evicted_caller(pod, &callers, EVICTING_SOURCES, now);
+
+            assert_eq!(is_evicted, expected, "{caller_ms:?} {pod_ms} {now_ms}");
+            assert!(!has_evicted_caller(pod, &callers, 1, now));
+        }
     }
 }

@@ -11,7 +11,7 @@ use slimfaas_ebpf::contract::{
 };
 
 use super::error::KernelError;
-use super::maps::{KernelMap, address, source_address};
+use super::maps::{KernelMap, address, now, source_address};
 use crate::connections;
 use crate::connections::{CallerCounts, CallerKey};
 use crate::requests::RequestSample;
@@ -95,6 +95,7 @@ impl ConnectionCounts {
         let identified = self.0.callers.lock().sample(CALLERS_MAX)?;
         let unidentified = self.0.sources.lock().sample(SOURCES_MAX)?;
         let is_full = identified.len() >= CALLERS_MAX as usize;
+        let sources = unidentified.len();
 
         let identified = identified.into_iter().map(|(key, counts)| {
             let ConnectionOrigin { pod, caller, .. } = ConnectionOrigin::from_bytes(&key);
@@ -118,8 +119,10 @@ impl ConnectionCounts {
         for (pod, total) in totals {
             let callers = all.entry(pod).or_default();
             let untracked = connections::untracked(total, callers);
+            let lacks_caller =
+                is_full || connections::has_evicted_caller(total, callers, sources, now());
             // A difference may also come from a connection that ended between the readings.
-            if is_full || (untracked.open > 0 && self.read(pod)? == total) {
+            if lacks_caller || (untracked.open > 0 && self.read(pod)? == total) {
                 callers.insert(CallerKey::UNTRACKED, untracked);
             }
         }

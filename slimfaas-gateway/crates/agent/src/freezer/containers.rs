@@ -283,7 +283,10 @@ fn stat_after_name(procfs: &Path, tid: u32) -> Option<String> {
 pub(super) fn has_pending_stop_signal(procfs: &Path, pid: u32) -> bool {
     /// Mask of common stop signals: SIGINT, SIGQUIT, SIGTERM, SIGWINCH and systemd's SIGRTMIN+3.
     const STOP_SIGNALS: u64 = 1 << 1 | 1 << 2 | 1 << 14 | 1 << 27 | 1 << 36;
-    let text = fs::read_to_string(procfs.join(format!("{pid}/status"))).unwrap_or_default();
+
+    // The name of a process need not be UTF-8.
+    let bytes = fs::read(procfs.join(format!("{pid}/status"))).unwrap_or_default();
+    let text = String::from_utf8_lossy(&bytes);
     let sets = text.lines().filter_map(|line| {
         line.strip_prefix("ShdPnd:")
             .or_else(|| line.strip_prefix("SigPnd:"))
@@ -494,6 +497,16 @@ mod tests {
             assert_eq!(has_pending_stop_signal(procfs.path(), 7), expected);
         }
         assert!(!has_pending_stop_signal(procfs.path(), 8));
+    }
+
+    #[test]
+    fn pending_signals_are_seen_in_a_process_whose_name_is_cut_within_a_character() {
+        let procfs = tempfile::tempdir().expect("a directory");
+        fs::create_dir(procfs.path().join("7")).expect("a directory");
+        let status = b"Name:\tcommandes-du-m\xc3\nShdPnd:\t0000000000004000\n";
+        fs::write(procfs.path().join("7/status"), status).expect("written");
+
+        assert!(has_pending_stop_signal(procfs.path(), 7));
     }
 
     #[test]

@@ -438,6 +438,20 @@ impl Function {
             })
     }
 
+    /// Returns the ready replicas from which dependents may start. They wait for no replica that
+    /// the gateway would not add, because an autoscaler, the owner or an operator sets the number.
+    pub fn replicas_to_be_ready(&self) -> u32 {
+        let at_start = self.spec.replicas_to_be_ready();
+        let is_set_by_others = self.autoscaler.is_some()
+            || self.spec.pause.is_some()
+            || self.workload.operated.is_some();
+        if is_set_by_others {
+            at_start.min(self.replicas_requested).max(1)
+        } else {
+            at_start
+        }
+    }
+
     /// Returns whether a member has enough routable replicas to serve its group.
     pub fn can_serve_group(&self) -> bool {
         if let Some(operated) = &self.workload.operated

@@ -239,7 +239,7 @@ impl TrackedFunction {
 
     /// Returns whether functions that depend on it may start.
     pub(crate) fn is_ready(&self) -> bool {
-        self.function.replicas_routable() >= self.function.spec.replicas_to_be_ready()
+        self.function.replicas_routable() >= self.function.replicas_to_be_ready()
     }
 
     pub(crate) fn is_asleep_or_waking(&self, now: Tick) -> bool {

@@ -25,7 +25,7 @@ impl RunDependency {
     pub(super) fn of(jobs: &Jobs, job: &FunctionId, name: &str) -> Self {
         let id = FunctionId::new(&job.namespace, name);
         let is_ready = if let Some(function) = jobs.registry.view().function(&id) {
-            let has_replicas = function.replicas_routable() >= function.spec.replicas_to_be_ready();
+            let has_replicas = function.replicas_routable() >= function.replicas_to_be_ready();
             Some(has_replicas && function.hold == RequestHold::None)
         } else {
             let workload = Dependency::Workload(name.to_owned());

@@ -185,7 +185,7 @@ fn blocking_dependencies<'a>(function: &Function, view: &'a View) -> Vec<&'a Fun
     for dependency in &function.spec.depends_on {
         if let Dependency::Workload(name) = dependency
             && let Some(other) = view.function(&FunctionId::new(&function.id.namespace, name))
-            && other.replicas_up() < other.spec.replicas_to_be_ready()
+            && other.replicas_up() < other.replicas_to_be_ready()
         {
             blocking.push(&**other);
         }

@@ -12,7 +12,7 @@ use slimfaas_model::scaling::autoscaler::Autoscaler;
 use slimfaas_model::scaling::freeze::FreezeState;
 use slimfaas_model::scaling::schedule::Schedule;
 use slimfaas_model::scaling::workload::{GitOpsTool, WorkloadState};
-use slimfaas_model::spec::{Dependency, FunctionSpec};
+use slimfaas_model::spec::{Dependency, FunctionSpec, Pause};
 use slimfaas_orchestrator::OrchestratorFuture;
 use slimfaas_registry::FunctionReport;
 use slimfaas_registry::pod::{Pod, PodState};
@@ -464,6 +464,35 @@ async fn a_dependency_slower_than_its_timeout_is_not_given_up() {
     running.orchestrator.put("a", 1, 1);
     at(&running, 50_000).await;
     running.check_asked(&[(46_000, "b", 0)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_dependent_waits_for_no_replica_that_the_gateway_would_not_add() {
+    let hpa = Autoscaler {
+        name: "b".into(),
+        is_keda: false,
+        replicas_min: 1,
+    };
+    let cases = [
+        (None, None, ("b", 3)),
+        (Some(Arc::new(hpa)), None, ("a", 1)),
+        (None, Some(Pause::Up), ("a", 1)),
+    ];
+
+    for (autoscaler, pause, (scaled, replicas)) in cases {
+        let dependency = FunctionSpec {
+            pause,
+            ..starting_with(3)
+        };
+        let running = start(&[("a", spec("b")), ("b", dependency)]);
+        *running.orchestrator.autoscaler.lock() = autoscaler;
+        running.orchestrator.put("b", 1, 1);
+
+        at(&running, 1_000).await;
+        running.call("a");
+        at(&running, 2_000).await;
+        running.check_asked(&[(1_000, scaled, replicas)]);
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -663,8 +663,14 @@ impl ScaleInput<'_> {
             .filter(|replicas| *replicas > self.replicas_min())
     }
 
-    /// Returns whether this many replicas are requested, and at least one is ready.
+    /// Returns whether this many replicas are requested, and at least one is ready. Any number that
+    /// an autoscaler has set is enough, since the gateway adds none to it.
     fn is_up_with(&self, replicas: u32) -> bool {
+        let replicas = if self.autoscaler.is_some() {
+            1
+        } else {
+            replicas
+        };
         self.replicas_requested >= replicas && self.replicas_ready > 0
     }
 

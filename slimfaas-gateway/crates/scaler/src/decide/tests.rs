@@ -460,6 +460,25 @@ fn a_function_asks_for_its_dependencies_until_it_is_up() {
     check_activity(&awaited, &[], None);
 }
 
+fn hpa() -> Autoscaler {
+    Autoscaler {
+        name: "fib".into(),
+        is_keda: false,
+        replicas_min: 1,
+    }
+}
+
+#[test]
+fn a_function_that_its_autoscaler_keeps_below_the_minimum_is_not_starting() {
+    let autoscaler = hpa();
+    let mut input = function(2, 1);
+    check_activity(&input.running(1), &["starting"], None);
+
+    input.autoscaler = Some(&autoscaler);
+    check_activity(&input, &["starting"], None);
+    check_activity(&input.running(1), &[], None);
+}
+
 #[test]
 fn awaits_a_call_only_if_it_would_scale_up() {
     assert!(decide(&function(0, 1)).awaits_call);

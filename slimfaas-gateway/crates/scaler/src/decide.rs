@@ -479,6 +479,10 @@ pub(crate) fn own_activity(input: &ScaleInput<'_>) -> OwnActivity {
     } else {
         input.replicas_min()
     };
+
+    // A scale-up by triggers waits for the dependencies too, and no call may come to wake them.
+    let by_triggers = input.triggers.unwrap_or(0).min(input.replicas_max());
+    let wanted = wanted.max(by_triggers);
     let lacks_replicas = wanted > 0 && !input.is_up_with(wanted);
 
     // A slow start goes on after the use that caused it has expired.

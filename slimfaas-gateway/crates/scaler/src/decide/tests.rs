@@ -460,6 +460,17 @@ fn a_function_asks_for_its_dependencies_until_it_is_up() {
     check_activity(&awaited, &[], None);
 }
 
+#[test]
+fn triggers_wake_the_dependencies_that_block_their_scale_up() {
+    let worker = function(0, 1).running(1);
+    let blocked = worker.triggered(5).blocked(BlockerKind::Function);
+    assert_eq!(decide(&blocked).replicas, 1);
+    check_activity(&blocked, &["starting"], None);
+
+    check_activity(&worker.triggered(1), &[], None);
+    check_activity(&worker.running(5).triggered(5), &[], None);
+}
+
 fn hpa() -> Autoscaler {
     Autoscaler {
         name: "fib".into(),

@@ -326,7 +326,13 @@ fn target_by_autoscaler(input: &ScaleInput<'_>, need: Option<&UpReason>) -> Opti
         let reason = Reason::Autoscaler(autoscaler.clone());
         return Some(Target::indefinite(requested, reason));
     }
-    need.map(|need| Target::for_reason(requested, need, input))
+    if let Some(need) = need {
+        return Some(Target::for_reason(requested, need, input));
+    }
+
+    // Triggers keep the function up, but the autoscaler would revert their number.
+    input.triggers_above_minimum()?;
+    Some(Target::indefinite(requested, Reason::Triggers))
 }
 
 /// Returns the replicas of a needed function that no external autoscaler controls.

@@ -379,6 +379,17 @@ fn an_autoscaler_decides_between_one_and_many() {
 }
 
 #[test]
+fn triggers_do_not_change_the_replicas_of_an_autoscaler() {
+    let autoscaler = hpa();
+    let mut input = function(0, 1).running(5);
+    input.autoscaler = Some(&autoscaler);
+
+    check(&input.triggered(2), 5, "triggers", None);
+    check(&input.triggered(9), 5, "triggers", None);
+    check(&input.triggered(0), 0, "idle", None);
+}
+
+#[test]
 fn triggers_decide_while_the_function_runs() {
     let one = function(0, 1);
     let two = function(0, 2);

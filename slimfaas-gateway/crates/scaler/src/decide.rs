@@ -173,6 +173,7 @@ pub(crate) fn decide(input: &ScaleInput<'_>) -> Decision {
             idle_timeout: input.idle_timeout(),
             ..Decision::default()
         };
+        let decision = postpone_if_blocked(input, decision);
         return postpone_until_stopped(input, decision);
     }
 

@@ -967,6 +967,23 @@ fn a_plain_function_is_started_when_its_service_can_no_longer_wake_it() {
 }
 
 #[test]
+fn the_wake_by_a_pause_waits_for_dependencies() {
+    let paused = with_spec(FunctionSpec {
+        pause: Some(Pause::Up),
+        ..spec(0, 1)
+    });
+    assert_eq!(decide(&paused).replicas, 1);
+
+    let blocked = paused.blocked(BlockerKind::Other);
+    let decision = decide(&blocked);
+    assert_eq!(decision.replicas, 0);
+    assert!(decision.reason.blocker().is_some());
+    assert!(decision.next.is_some(), "no event reports its readiness");
+
+    assert_eq!(decide(&blocked.running(2)).replicas, 2);
+}
+
+#[test]
 fn a_pause_overrides_all_use_but_loses_no_data() {
     let up = FunctionSpec {
         pause: Some(Pause::Up),

@@ -121,12 +121,8 @@ impl History {
         let view = self.registry.view();
         let dependency = view.function(&dependency_id);
         if let Some(dependency) = dependency
-            && dependency.is_kept_stopped()
+            && let Some(message) = describe_stop(dependency, function)
         {
-            let message = match dependency.spec.pause {
-                Some(Pause::Stopped) => format!("{name} is paused; remove its SlimFaas/Paused"),
-                _ => format!("its owner has scaled {name} to zero; scale it up again"),
-            };
             return Some(broken_start("DependencyStopped", &message));
         }
         if dependency.is_some_and(|dependency| dependency.live.decision().is_off()) {
@@ -191,6 +187,36 @@ impl History {
     }
 }
 
+/// Says why no call to `dependent` starts `dependency`, or returns `None` if one can.
+fn describe_stop(dependency: &Function, dependent: &Function) -> Option<String> {
+    let name = &dependency.id.name;
+    if dependency.spec.pause == Some(Pause::Stopped) {
+        return Some(format!("{name} is paused; remove its SlimFaas/Paused"));
+    }
+
+    // Within a group, `DependsOn` only orders, and a wake skips what KEDA would stop again.
+    let is_stopped_by_owner = dependency.workload.is_stopped_by_owner;
+    let is_unneeded =
+        dependency.replicas_requested == 0 && !dependency.live.decision().wants_replicas();
+    let is_skipped = is_unneeded && dependent.shares_group_with(dependency);
+    if let Some(autoscaler) = &dependency.autoscaler
+        && autoscaler.decides_zero()
+        && (is_stopped_by_owner || is_skipped)
+    {
+        return Some(format!(
+            "{autoscaler} keeps {name} at zero; give it a minimum of one replica, or remove it from \
+             SlimFaas/DependsOn"
+        ));
+    }
+
+    if !is_stopped_by_owner {
+        return None;
+    }
+    Some(format!(
+        "its owner has scaled {name} to zero; scale it up again"
+    ))
+}
+
 /// Returns whether the start of `function`, which has waited for `awaited`, may need `other`. The
 /// starts of unrelated tenants must not keep its callers waiting.
 fn may_need(function: &FunctionId, awaited: &[FunctionId], other: &FunctionId) -> bool {
@@ -222,7 +248,66 @@ fn broken_start(reason: &str, message: &str) -> StartFailure {
 
 #[cfg(test)]
 mod tests {
+    use slimfaas_model::function::WorkloadKind;
+    use slimfaas_model::scaling::autoscaler::Autoscaler;
+    use slimfaas_model::scaling::workload::WorkloadState;
+    use slimfaas_model::spec::FunctionSpec;
+    use slimfaas_registry::{FunctionReport, Registry};
+
     use super::*;
+
+    fn at_zero(name: &str, group: &str) -> FunctionReport {
+        FunctionReport {
+            id: FunctionId::new("staging", name),
+            kind: WorkloadKind::Deployment,
+            created: 0,
+            spec: Arc::new(FunctionSpec {
+                group: Some(group.into()),
+                ..FunctionSpec::default()
+            }),
+            problems: Arc::default(),
+            image: None,
+            replicas_requested: 0,
+            autoscaler: None,
+            workload: WorkloadState::default(),
+            pods: Vec::new(),
+        }
+    }
+
+    #[test]
+    fn names_the_autoscaler_of_a_dependency_that_no_call_starts() {
+        let keda = Some("KEDA's HorizontalPodAutoscaler scaler keeps worker at zero");
+        let owner = Some("its owner has scaled worker to zero");
+
+        for (group, is_keda, is_stopped_by_owner, expected) in [
+            ("shop", true, true, keda),
+            ("shop", true, false, keda),
+            ("other", true, true, keda),
+            ("other", true, false, None),
+            ("shop", false, true, owner),
+            ("shop", false, false, None),
+        ] {
+            let mut worker = at_zero("worker", group);
+            worker.workload.is_stopped_by_owner = is_stopped_by_owner;
+            worker.autoscaler = Some(Arc::new(Autoscaler {
+                name: "scaler".into(),
+                is_keda,
+                replicas_min: 1,
+            }));
+            let registry = Registry::new("staging");
+            registry.put(at_zero("web", "shop"));
+            registry.put(worker);
+
+            let view = registry.view();
+            let web = view.function(&FunctionId::new("staging", "web")).unwrap();
+            let worker = view
+                .function(&FunctionId::new("staging", "worker"))
+                .unwrap();
+            let message = describe_stop(worker, web);
+            let cause = message.as_deref().and_then(|text| text.split(';').next());
+            assert_eq!(cause, expected, "{group} {is_keda} {is_stopped_by_owner}");
+        }
+    }
 
     #[test]
     fn only_starts_in_its_namespace_and_of_awaited_targets_excuse_a_crash() {

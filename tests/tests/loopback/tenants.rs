@@ -299,6 +299,37 @@ fn an_event_crosses_without_credentials_if_both_sides_name_each_other() -> Resul
 }
 
 #[test]
+fn removed_credentials_keep_the_keys_of_publishers_apart() -> Result<()> {
+    let mut installation = Installation::start(&[])?;
+    let archive = installation.add_running("archive.own", json!({EVENTS: "Stored:paid"}))?;
+
+    for (query, header, replayed) in [
+        ("", "Authorization: secret-1\r\n", None),
+        ("", "Authorization: secret-2\r\n", None),
+        ("", "Authorization: secret-1\r\n", Some("true")),
+        ("?token=secret-1", "", None),
+        ("?token=secret-2", "", None),
+        ("?token=secret-1", "", Some("true")),
+    ] {
+        let line = format!("POST /publish-event/paid/x{query}");
+        let headers = format!("{REPORT}Idempotency-Key: order-7\r\n{header}");
+        let answer = installation.send(UNSERVED, &line, &headers)?;
+
+        assert_eq!(answer.status, 200, "{}", answer.text());
+        assert_eq!(
+            answer.header("idempotent-replayed"),
+            replayed,
+            "{query}{header}"
+        );
+    }
+
+    for request in archive.wait_for_requests(4)? {
+        assert!(!request.head.contains("secret"), "{}", request.head);
+    }
+    Ok(())
+}
+
+#[test]
 fn a_stranger_learns_only_of_public_functions_that_it_names() -> Result<()> {
     let installation = Installation::start(&[])?;
     installation.add_sleeping("marker-private.shop", json!({VISIBILITY: "Private"}))?;

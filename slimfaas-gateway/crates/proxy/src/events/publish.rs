@@ -265,7 +265,10 @@ async fn publish(
     let preferences = Preferences::of(&head.headers);
     let origin = EventOrigin::of(connection, &head);
     rewrite_for_subscribers(&mut head, call, connection);
+    let mut with_credentials = None;
     if address.is_foreign {
+        // Boxed to keep the future small.
+        with_credentials = Some(Box::new(head.clone()));
         address::remove_credentials(&mut head);
     }
 
@@ -297,8 +300,9 @@ async fn publish(
     let mut applied = AppliedOptions::default();
     if !subscribers.stored.is_empty() {
         let stored = &subscribers.stored;
+        let sent = with_credentials.as_deref();
         let (receipt, for_stored) =
-            stored::store(connection, intake, origin, &event, stored).await?;
+            stored::store(connection, intake, origin, &event, sent, stored).await?;
         progress.record_stored(stored, &receipt, event.began.elapsed());
         if subscribers.deliveries() == 0 {
             applied = for_stored;

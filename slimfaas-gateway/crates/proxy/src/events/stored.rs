@@ -40,11 +40,13 @@ impl EventOrigin {
 }
 
 /// Stores the event for all `subscribers`, or for none. Returns the options that hold for all.
+/// `with_credentials` is the head of an event before it has lost the publisher's credentials.
 pub(super) async fn store(
     connection: &Connection,
     intake: Option<&dyn Intake>,
     origin: EventOrigin,
     event: &PublishedEvent,
+    with_credentials: Option<&request::Parts>,
     subscribers: &[AuthorizedCall],
 ) -> Result<(EventReceipt, AppliedOptions), Rejection> {
     let intake = intake.ok_or(Rejection::NoStore)?;
@@ -56,11 +58,15 @@ pub(super) async fn store(
     // The key belongs to the publisher. A subscriber that chose its header or its scope could make
     // keys collide, and so have the event rejected for all others.
     let settings = AsyncOptions::default();
+    let sent = with_credentials.unwrap_or(head);
+    let sent_headers = header_list(&sent.headers);
 
     let call = CallHead {
         method: head.method.as_str(),
         target: head.uri.path_and_query().map_or("/", PathAndQuery::as_str),
         headers: &headers,
+        sent_target: sent.uri.path_and_query().map_or("/", PathAndQuery::as_str),
+        sent_headers: &sent_headers,
         client: origin.client,
         length: Some(event.payload.bytes()),
         sender: &event.publisher,

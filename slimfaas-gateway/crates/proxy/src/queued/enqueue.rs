@@ -129,6 +129,10 @@ pub(crate) struct CallHead<'a> {
     pub(crate) method: &'a str,
     pub(crate) target: &'a str,
     pub(crate) headers: &'a [Header<'a>],
+    /// The target with the credentials that an event loses when it leaves its namespace.
+    pub(crate) sent_target: &'a str,
+    /// The headers with those credentials. They scope an idempotency key, and are never stored.
+    pub(crate) sent_headers: &'a [Header<'a>],
     /// The address to which the request is accounted.
     pub(crate) client: IpAddr,
     /// The declared length of the body, in bytes.
@@ -224,10 +228,13 @@ pub(crate) async fn serve(
     rewrite_for_queue(&mut head, path_offset, &function.id, &mut outcome);
 
     let headers = header_list(&head.headers);
+    let target = head.uri.path_and_query().map_or("/", PathAndQuery::as_str);
     let call = CallHead {
         method: head.method.as_str(),
-        target: head.uri.path_and_query().map_or("/", PathAndQuery::as_str),
+        target,
         headers: &headers,
+        sent_target: target,
+        sent_headers: &headers,
         client,
         length: body.size_hint().exact(),
         sender: &sender,
@@ -456,8 +463,8 @@ fn authorize_options(
             caller,
             preserves_host: function.spec.web.preserves_host,
             method: call.method,
-            target: call.target,
-            headers: call.headers,
+            target: call.sent_target,
+            headers: call.sent_headers,
             identity_headers: &gateway.identity_headers,
         };
         options.key = Some(ScopedKey::new(idempotency_key, &scope));

@@ -82,12 +82,10 @@ fn a_record_starts_a_function_that_publishes_an_event() -> Result<()> {
                 .kubectl(&["logs", "deployment/checkout"])
                 .unwrap_or_default();
             let metrics = fixture.call("/metrics")?.text();
+            let labels = [r#"event="com.example.paid""#, r#"outcome="delivered""#];
             let delivered =
-                r#"slimfaas_event_deliveries_total{event="com.example.paid",outcome="delivered"}"#;
-            Ok(metrics
-                .lines()
-                .any(|line| line.starts_with(delivered) && !line.ends_with(" 0"))
-                .then_some(logs))
+                slimfaas_tests::metrics::sum(&metrics, "slimfaas_event_deliveries_total", &labels)?;
+            Ok((delivered > 0).then_some(logs))
         },
     );
     outcome.map(drop).with_context(|| {

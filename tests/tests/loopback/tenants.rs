@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
 use slimfaas_tests::api_server::{self, ApiServer};
+use slimfaas_tests::metrics;
 use slimfaas_tests::process::Scratch;
 use slimfaas_tests::wait::wait_until;
 
@@ -211,6 +212,31 @@ fn another_namespace_neither_reads_nor_delays_an_event() -> Result<()> {
             subscriber.requests()[0].header("authorization"),
             Some("Bearer secret")
         );
+    }
+    Ok(())
+}
+
+#[test]
+fn equal_events_of_two_namespaces_have_separate_series() -> Result<()> {
+    let mut installation = Installation::start(&[])?;
+    let _of_shop = installation.add_running("orders.shop", json!({EVENTS: "paid"}))?;
+    let _of_rival = installation.add_running("orders.rival", json!({EVENTS: "paid"}))?;
+
+    for publisher in [SHOP, SHOP, RIVAL] {
+        let answer = installation.send(publisher, "POST /publish-event/paid", REPORT)?;
+        assert_eq!(answer.status, 200, "{}", answer.text());
+    }
+
+    for name in [
+        "slimfaas_events_published_total",
+        "slimfaas_event_deliveries_total",
+    ] {
+        installation.wait(name, || {
+            let answer = installation.send(MONITOR, "GET /metrics", "")?;
+            let of_shop = metrics::sum(&answer.text(), name, &[r#"namespace="shop""#])?;
+            let of_rival = metrics::sum(&answer.text(), name, &[r#"namespace="rival""#])?;
+            Ok((of_shop, of_rival) == (2, 1))
+        })?;
     }
     Ok(())
 }

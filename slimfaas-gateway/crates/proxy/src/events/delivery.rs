@@ -14,7 +14,7 @@ use slimfaas_model::queue::delivery::{
 use slimfaas_model::spec::CallPolicy;
 use slimfaas_platform::clock::{self, Instant, Tick};
 use slimfaas_platform::drain;
-use slimfaas_platform::metrics::{InProgress, KeyValue};
+use slimfaas_platform::metrics::InProgress;
 use slimfaas_registry::view::{Endpoint, Function};
 use slimfaas_telemetry::trace::TraceContext;
 use slimfaas_telemetry::tracer::{AttemptResult, Message};
@@ -24,6 +24,7 @@ use super::backlog::{BacklogEntry, PendingEvent};
 use super::limits::{AdmittedDelivery, Events};
 use super::report::DeliveryRecord;
 use super::spool::Payload;
+use super::stats::EventLabels;
 use super::subscribers::DeliveryTarget;
 use crate::authorize::call::AuthorizedCall;
 use crate::authorize::delivery::{AuthorizedDelivery, Originator};
@@ -55,8 +56,7 @@ pub(super) struct PublishedEvent {
     pub(super) payload: Payload,
     /// The time at which the body was complete.
     pub(super) began: Instant,
-    /// The label `event` of its metrics.
-    pub(super) label: KeyValue,
+    pub(super) labels: EventLabels,
     pub(super) _publishing: OwnedSemaphorePermit,
     /// A permit for each KiB that the event and its deliveries take.
     pub(super) _memory: OwnedSemaphorePermit,
@@ -148,7 +148,7 @@ impl DeliveryTask {
         let stats = &self.event.events.stats;
         let took = self.event.began.elapsed();
         stats.delivery_durations.record(took.as_secs_f64(), &[]);
-        stats.delivered(&self.event.label, outcome);
+        stats.delivered(&self.event.labels, outcome);
         report.end(outcome, took);
 
         let pending = &delivery.pending;

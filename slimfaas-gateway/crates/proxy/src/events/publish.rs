@@ -286,7 +286,7 @@ async fn publish(
         head,
         payload: received.payload,
         began: clock::now(),
-        label: events.stats.label(&name),
+        labels: events.stats.labels(&name, &address.namespace),
         _publishing: received.publishing,
         _memory: memory,
     };
@@ -308,7 +308,7 @@ async fn publish(
             applied = for_stored;
         }
     }
-    events.stats.published(&event.label);
+    events.stats.published(&event.labels);
     event.may_need_no_click = record_publisher(connection, &subscribers);
 
     // Only broadcasts get the header here, since the queue adds it to each of its deliveries.

@@ -15,6 +15,9 @@ const NAMES_MAX: usize = 256;
 /// The label of all events beyond [`NAMES_MAX`].
 const OTHERS: &str = "(others)";
 
+/// The labels `event` and `namespace`. The namespace is that of the subscribers.
+pub(super) type EventLabels = [KeyValue; 2];
+
 /// The instruments of all events.
 pub(super) struct EventStats {
     names: Mutex<BTreeSet<Arc<str>>>,
@@ -67,8 +70,8 @@ impl EventStats {
         stats
     }
 
-    /// Returns the label of an event that has subscribers.
-    pub(super) fn label(&self, name: &Arc<str>) -> KeyValue {
+    /// Returns the labels of an event that has subscribers in `namespace`.
+    pub(super) fn labels(&self, name: &Arc<str>, namespace: &Arc<str>) -> EventLabels {
         let mut names = self.names.lock();
         if names.len() < NAMES_MAX && !names.contains(name) {
             names.insert(Arc::clone(name));
@@ -76,27 +79,24 @@ impl EventStats {
         let has_series = names.contains(name);
         drop(names);
 
-        if has_series {
+        let event = if has_series {
             KeyValue::new("event", Arc::clone(name))
         } else {
             KeyValue::new("event", OTHERS)
-        }
+        };
+        [event, KeyValue::new("namespace", Arc::clone(namespace))]
     }
 
-    /// Counts an accepted event with this label.
-    pub(super) fn published(&self, event: &KeyValue) {
-        self.published.add(1, std::slice::from_ref(event));
+    /// Counts an accepted event with these labels.
+    pub(super) fn published(&self, labels: &EventLabels) {
+        self.published.add(1, labels);
     }
 
-    /// Counts a completed delivery of the event with this label.
-    pub(super) fn delivered(&self, event: &KeyValue, outcome: DeliveryOutcome) {
-        self.outcomes.add(
-            1,
-            &[
-                event.clone(),
-                KeyValue::new("outcome", <&str>::from(outcome)),
-            ],
-        );
+    /// Counts a completed delivery of the event with these labels.
+    pub(super) fn delivered(&self, labels: &EventLabels, outcome: DeliveryOutcome) {
+        let [event, namespace] = labels.clone();
+        let outcome = KeyValue::new("outcome", <&str>::from(outcome));
+        self.outcomes.add(1, &[event, namespace, outcome]);
     }
 }
 
@@ -106,7 +106,8 @@ mod tests {
 
     fn label(stats: &EventStats, number: usize) -> String {
         let name = format!("event-{number}").into();
-        stats.label(&name).value.to_string()
+        let [event, _namespace] = stats.labels(&name, &Arc::from("shop"));
+        event.value.to_string()
     }
 
     #[test]

@@ -67,6 +67,7 @@ pub(super) fn plan_assuming(
             .oversized
             .get(&id.namespace)
             .map(|name| &**name),
+        is_name_shared: is_name_shared(index, workload),
         gateway_mesh: index.meshes.of_gateways(),
         replica_mesh: index.meshes.of_workload(workload),
         agents: index.gateways.environment.agents,
@@ -74,6 +75,15 @@ pub(super) fn plan_assuming(
     };
     adjust(&mut input);
     Some(FunctionPlan::resolve(&input))
+}
+
+/// Returns whether a function or a member of another kind has the name of `workload`. An operator's
+/// resource does not count, since a database often has the name of its application.
+fn is_name_shared(index: &Index, workload: &Workload) -> bool {
+    index.workloads.named(&workload.id).any(|other| {
+        let kind = other.workload.kind;
+        other.parsed.is_some() && kind != workload.kind && kind.operator_row().is_none()
+    })
 }
 
 /// Returns the members whose plans depend on whether another member can wake their group, or is

@@ -620,6 +620,31 @@ fn older_workload_wins_a_name_conflict() {
 }
 
 #[test]
+fn no_service_is_switched_for_a_name_that_two_workloads_share() {
+    let member = json!({"SlimFaas/Function": "true", "SlimFaas/Group": "shop"});
+    let plain = json!({"SlimFaas/Function": "true"});
+    let service = json!({
+        "metadata": {"namespace": DEMO, "name": "db", "uid": "service"},
+        "spec": {"selector": {"app": "db"}, "ports": [{"port": 5000}], "clusterIPs": ["10.96.0.1"]},
+    });
+
+    for (older, younger, is_switched, stays_up) in [
+        (member.clone(), member.clone(), false, true),
+        (member, Value::Null, true, false),
+        (plain.clone(), plain, false, false),
+    ] {
+        let mut index = index();
+        index.put_workload(workload(WorkloadKind::Deployment, "old", "db", 1, older));
+        index.put_workload(workload(WorkloadKind::StatefulSet, "new", "db", 2, younger));
+        index.set_service(&uid("service"), ServiceFacts::of(decoded(&service)));
+
+        let plan = index.plan(&id("db")).expect("a function");
+        assert_eq!(plan.traffic.is_switched(), is_switched);
+        assert_eq!(plan.conflicts.contains(&Conflict::SharedName), stays_up);
+    }
+}
+
+#[test]
 fn any_workload_can_be_depended_on() {
     let mut index = index();
     let mut mysql = workload(WorkloadKind::StatefulSet, "s", "mysql", 0, json!(null));

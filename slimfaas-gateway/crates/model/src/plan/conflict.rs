@@ -167,6 +167,12 @@ pub enum Conflict {
          wake; shrink it, for example with envFrom; see docs/operations/sizing.md#size-of-one-object"
     )]
     OversizedObject(String),
+    /// Node agents find the pods of a slice by name, and would redirect those of both workloads.
+    #[error(
+        "a workload of another kind has the same name, and a wake could mix up their connections; \
+         rename one of them"
+    )]
+    SharedName,
     /// The proxy of a service mesh relays the connections of a gateway or of the function.
     #[error(
         "{} have {mesh}, so {effect}; remove them from the mesh with {}",
@@ -195,6 +201,7 @@ impl Conflict {
             | Self::NoService
             | Self::NoEligibleService { .. }
             | Self::HostPort
+            | Self::SharedName
             | Self::WakingNeedsAgents => WAKE_ON_SERVICE,
             Self::GroupUnreachable | Self::GroupNeedsServices => "SlimFaas/Group",
             Self::NoProxiedService { .. } => "SlimFaas/Service",
@@ -251,6 +258,7 @@ impl Conflict {
             | Self::CalledByApiServer(_)
             | Self::BehindApiExtension(_)
             | Self::Operated(_)
+            | Self::SharedName
             | Self::OversizedObject(_) => Some(PreventedStop::Any),
             Self::NetworkPolicy(_)
             | Self::NoService
@@ -556,6 +564,9 @@ pub enum Ineligible {
     /// A [`Conflict::OversizedObject`] has the details.
     #[error("an object of its namespace is too large to read; `slimfaas why` names it")]
     OversizedObject,
+    /// See [`Conflict::SharedName`].
+    #[error("a workload of another kind has the function's name; rename one of them")]
+    SharedName,
     /// The gateways do not listen for Services.
     #[error(
         "Services are not enabled; set the chart's value services.enabled, or add the component \

@@ -32,6 +32,8 @@ pub struct PlanInput<'a> {
     pub api_extension_of_group: Option<&'a str>,
     /// An object of the function's namespace that is too large to read, such as `services/web`.
     pub oversized_object: Option<&'a str>,
+    /// A function or a member of another kind has the same name.
+    pub is_name_shared: bool,
     /// The service mesh that some of the gateways' pods are in.
     pub gateway_mesh: Option<Mesh>,
     /// The service mesh that the function's pods are in, were in when they last ran, or will join.
@@ -56,6 +58,7 @@ impl<'a> PlanInput<'a> {
             api_extension: None,
             api_extension_of_group: None,
             oversized_object: None,
+            is_name_shared: false,
             gateway_mesh: None,
             replica_mesh: None,
             agents: AgentSupport::Available,

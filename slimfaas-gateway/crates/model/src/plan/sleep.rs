@@ -149,6 +149,9 @@ fn harm_of_stopping(input: &PlanInput<'_>, workload: WorkloadTraits<'_>) -> Opti
     {
         return Some(Conflict::OversizedObject(object.to_owned()));
     }
+    if input.is_name_shared && spec.wakes_on_service {
+        return Some(Conflict::SharedName);
+    }
 
     if spec.is_safe_to_stop {
         None

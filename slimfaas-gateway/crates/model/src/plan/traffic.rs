@@ -245,11 +245,9 @@ pub(super) fn resolve(
 
     // The unread object may be one of the pods, for which the gateways would hold calls in vain.
     if input.oversized_object.is_some() {
-        for route in &mut traffic.routes {
-            if route.path != RoutePath::Proxied {
-                route.eligibility = Err(Ineligible::OversizedObject);
-            }
-        }
+        rule_out_switches(&mut traffic, Ineligible::OversizedObject);
+    } else if input.is_name_shared {
+        rule_out_switches(&mut traffic, Ineligible::SharedName);
     }
 
     if input.spec.wakes_on_service && traffic.routes.is_empty() {
@@ -258,6 +256,15 @@ pub(super) fn resolve(
         conflicts.push(conflict);
     }
     traffic
+}
+
+/// Leaves all Services that select the pods as they are.
+fn rule_out_switches(traffic: &mut TrafficPath, reason: Ineligible) {
+    for route in &mut traffic.routes {
+        if route.path != RoutePath::Proxied {
+            route.eligibility = Err(reason);
+        }
+    }
 }
 
 /// Returns why nothing would start a function that should wake by Services, and has none.

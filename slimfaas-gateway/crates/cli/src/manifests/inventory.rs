@@ -56,7 +56,7 @@ pub(crate) struct DataReference {
 pub(super) struct Inventory {
     pub(super) objects: Vec<Value>,
     pub(super) gateways: Vec<Gateway>,
-    /// One pod of each caller that has no workload among the objects, such as a Job or a bare pod.
+    /// One pod of each possible caller in a cluster, such as a Deployment, a Job or a bare pod.
     pub(super) calling_pods: BTreeMap<FunctionId, PolicyCaller>,
     /// The `SlimFaas/…` annotations of each namespace.
     namespaces: BTreeMap<String, BTreeMap<String, String>>,

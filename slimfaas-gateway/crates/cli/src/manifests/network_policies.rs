@@ -144,10 +144,10 @@ pub(super) fn any_restricts_egress(inventory: &Inventory) -> bool {
     policies.any(|policy| policy.restricts_egress())
 }
 
-/// Describes a pod as a caller, unless a workload stands for it.
+/// Describes a pod as a caller. Unlike its workload, it has an address that an `ipBlock` can match.
 pub(super) fn calling_pod(object: &Value) -> Option<PolicyCaller> {
     let pod = PodFacts::of(&typed(object)?)?;
-    if pod.host_network || pod.owner.workload_kind().is_some() {
+    if pod.host_network {
         return None;
     }
 

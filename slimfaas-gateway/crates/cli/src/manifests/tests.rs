@@ -363,6 +363,40 @@ fn prints_a_policy_for_a_caller_that_may_reach_only_the_application() {
 }
 
 #[test]
+fn prints_a_policy_for_a_caller_that_is_admitted_by_its_address() {
+    let from = json!([{"ipBlock": {"cidr": "10.244.3.50/32"}}]);
+    let mut objects = closed_application(json!({"ingress": [{"from": from}]}));
+    for object in &mut objects {
+        object["metadata"]["namespace"] = json!("shop");
+    }
+    let peer =
+        json!({"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "shop"}}});
+    let egress = json!({"podSelector": {}, "egress": [{"to": [peer]}]});
+    let policy = object("networking.k8s.io/v1", "NetworkPolicy", "egress", egress);
+    objects.push(with_metadata(policy, json!({"namespace": "tools"})));
+
+    let owner = json!({
+        "apiVersion": "apps/v1", "kind": "StatefulSet", "name": "report", "uid": "1",
+        "controller": true,
+    });
+    let pod = json!({
+        "apiVersion": "v1", "kind": "Pod",
+        "metadata": {
+            "name": "report-0", "namespace": "tools", "uid": "2", "ownerReferences": [owner],
+        },
+        "spec": {"containers": [{"name": "main"}]},
+        "status": {"phase": "Running", "podIP": "10.244.3.50"},
+    });
+
+    let mut examination =
+        Examination::new(objects, Origin::Manifests, "shop", NamespaceGroups::Assumed);
+    examination.add_pods(vec![pod]);
+
+    let findings = format!("{:?}", examination.finish(&[]).findings);
+    assert!(findings.contains("egress-slimfaas-call"), "{findings}");
+}
+
+#[test]
 fn prints_a_policy_for_a_bare_pod_of_the_same_namespace() {
     let mut objects = closed_application(json!({"ingress": [{}]}));
     let selector = json!({"matchLabels": {"run": "debug"}});

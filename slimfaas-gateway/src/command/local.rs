@@ -318,8 +318,8 @@ fn serve(
     let runtime = control_runtime()?;
     let termination = gateway::listen_for_signals(&runtime)?;
 
-    // Other commands trust the endpoint file only while this handle keeps it locked.
-    let mut endpoint_lock = None;
+    // Other commands trust the endpoint files only while these handles keep them locked.
+    let mut endpoint_locks = Vec::new();
     gateway::run_gateways(runtime, termination, gateways, |app| {
         warn_of_servable_secrets(manifest, config);
         warn_of_temporary_state(&manifest.state);
@@ -329,7 +329,7 @@ fn serve(
             token_file: token_file.clone(),
             dashboard: app.dashboard_link(),
         };
-        endpoint_lock = record_endpoint(&endpoint, &manifest.state.directory);
+        endpoint_locks = record_endpoint(&endpoint, &manifest.state.directory);
         announce(&banner(&function_table(manifest), &endpoint));
     })
 }
@@ -379,17 +379,21 @@ fn gateway_urls(manifest: &Manifest, listen: IpAddr) -> Vec<String> {
         .collect()
 }
 
-fn record_endpoint(endpoint: &LocalEndpoint, state_dir: &Path) -> Option<fs::File> {
-    match project::write_endpoint(endpoint, state_dir) {
-        Ok(lock) => Some(lock),
-        Err(error) => {
-            tracing::warn!(
+fn record_endpoint(endpoint: &LocalEndpoint, state_dir: &Path) -> Vec<fs::File> {
+    let written = project::write_endpoint(endpoint, state_dir).map(Some);
+    let claimed = project::claim_working_directory(endpoint, state_dir);
+
+    let mut locks = Vec::new();
+    for result in [written, claimed] {
+        match result {
+            Ok(lock) => locks.extend(lock),
+            Err(error) => tracing::warn!(
                 %error,
-                "failed to record the gateway's address; other commands need --url"
-            );
-            None
+                "failed to record the gateway's address; other commands may need --url"
+            ),
         }
     }
+    locks
 }
 
 fn banner(function_table: &str, endpoint: &LocalEndpoint) -> String {

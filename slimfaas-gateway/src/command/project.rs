@@ -7,7 +7,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use rustix::process::geteuid;
 use slimfaas_cli::connection::{LocalEndpoint, LocalGateway};
 use slimfaas_config::env;
@@ -18,13 +18,13 @@ use slimfaas_platform::directory;
 /// The file in the state directory that holds the [`LocalEndpoint`].
 const ENDPOINT_FILE: &str = "endpoint.json";
 
-/// Returns whether the working directory belongs to a project with a manifest, or `local run` has
-/// ever served in it.
+/// Returns whether the working directory belongs to a project with a manifest, or a gateway has
+/// ever been started in it.
 fn exists_here() -> bool {
     let directories = state_directories(Path::new("."));
     let has_run_here = directories
         .iter()
-        .any(|dir| dir.join(ENDPOINT_FILE).is_file());
+        .any(|dir| dir.join(ENDPOINT_FILE).is_file() || !manifest_directories(dir).is_empty());
     has_run_here || find_root().is_some()
 }
 
@@ -162,6 +162,26 @@ pub(super) fn write_endpoint(endpoint: &LocalEndpoint, state_dir: &Path) -> Resu
     file.lock()?;
     serde_json::to_writer(&file, endpoint)?;
     Ok(file)
+}
+
+/// Records that a gateway was started in the working directory, so that commands there never go on
+/// to a cluster. They cannot derive every `state_dir`, since they do not know the `--file` options,
+/// so they get a copy of the endpoint if they do not find it.
+pub(super) fn claim_working_directory(
+    endpoint: &LocalEndpoint,
+    state_dir: &Path,
+) -> Result<Option<fs::File>> {
+    let project = usable_state_directory(Path::new(".")).context("no directory is writable")?;
+    let state_hash = stable_hash(&[std::path::absolute(state_dir)?.as_os_str().as_bytes()]);
+
+    // Named like a manifest's directory, but no manifest's name starts with `_`.
+    let dir = project.with_extension(format!("_{state_hash:016x}"));
+    directory::create_private(&dir)?;
+
+    match find_gateway() {
+        LocalGateway::Running(found) if found.urls == endpoint.urls => Ok(None),
+        _ => write_endpoint(endpoint, &dir).map(Some),
+    }
 }
 
 /// Reads the file if it is this user's and a gateway holds its lock. Otherwise it is stale or

@@ -343,6 +343,22 @@ fn up(project: &Project, state: &str, annotations: &str) -> Result<(Server, Sock
     Ok((gateway, address))
 }
 
+/// Otherwise a purge that is meant for this gateway would reach the cluster of the kubeconfig.
+#[test]
+fn commands_stay_local_whatever_the_manifest_is_named() -> Result<()> {
+    for state in ["", "directory: ../elsewhere"] {
+        let project = Project::new()?;
+        let (mut gateway, _) = up(&project, state, "")?;
+        gateway.terminate(LIMIT)?;
+
+        let shown = project.run("slimfaas queue purge app --all --yes 2>&1 || :")?;
+
+        let refusal = "no gateway runs for this directory";
+        assert!(shown.contains(refusal), "{state}: {shown}");
+    }
+    Ok(())
+}
+
 #[test]
 fn up_writes_nothing_into_the_project() -> Result<()> {
     let project = Project::new()?;

@@ -315,6 +315,7 @@ fn serve(
 ) -> Result<()> {
     let gateways = source::local(manifest.clone(), reload, serving.clean, config)?;
     let token_file = admin_token_file(&gateways).unwrap_or_default();
+    let store_directory = store_directory(&gateways);
     let runtime = control_runtime()?;
     let termination = gateway::listen_for_signals(&runtime)?;
 
@@ -327,6 +328,7 @@ fn serve(
         let endpoint = LocalEndpoint {
             urls: gateway_urls(manifest, config.listen.address),
             token_file: token_file.clone(),
+            store_directory: store_directory.clone(),
             dashboard: app.dashboard_link(),
         };
         endpoint_locks = record_endpoint(&endpoint, &manifest.state.directory);
@@ -338,6 +340,12 @@ fn serve(
 fn admin_token_file(gateways: &[(Config, FunctionSource)]) -> Option<PathBuf> {
     let (config, _source) = gateways.first()?;
     std::path::absolute(config.admin_token_file.as_ref()?).ok()
+}
+
+/// Returns the absolute path of the first gateway's store.
+fn store_directory(gateways: &[(Config, FunctionSource)]) -> Option<PathBuf> {
+    let (config, _source) = gateways.first()?;
+    std::path::absolute(config.store_directory.as_ref()?).ok()
 }
 
 /// If a port could not be bound, names the setting that chooses another one. `settings` choose the

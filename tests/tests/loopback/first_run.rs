@@ -386,6 +386,18 @@ fn store_commands_find_the_project_from_a_subdirectory() -> Result<()> {
 }
 
 #[test]
+fn store_commands_address_the_gateway_that_runs() -> Result<()> {
+    let project = Project::new()?;
+    let (_gateway, _) = up(&project, "", "")?;
+    project.run("echo 'name: unused' > slimfaas.local.yaml")?;
+
+    let status = project.run("slimfaas store status --wait 120")?;
+
+    assert!(status.starts_with("NAME"), "{status}");
+    Ok(())
+}
+
+#[test]
 fn up_warns_of_state_inside_the_project() -> Result<()> {
     let project = Project::new()?;
     let (mut gateway, _) = up(&project, "directory: .slimfaas/slimfaas-local", "")?;

@@ -103,6 +103,8 @@ pub struct LocalEndpoint {
     pub urls: Vec<String>,
     /// The absolute path of the admin token.
     pub token_file: PathBuf,
+    /// The absolute path of the first gateway's store.
+    pub store_directory: Option<PathBuf>,
     /// The link to the dashboard, with the token.
     pub dashboard: Option<String>,
 }
@@ -507,6 +509,7 @@ mod tests {
         let endpoint = LocalEndpoint {
             urls,
             token_file: PathBuf::new(),
+            store_directory: None,
             dashboard: None,
         };
 

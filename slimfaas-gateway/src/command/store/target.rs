@@ -13,6 +13,7 @@ use clap::Args;
 use http::{Request, StatusCode, Uri, header};
 use http_body_util::Full;
 use slimfaas_admin::store_admin;
+use slimfaas_cli::connection::LocalGateway;
 use slimfaas_cli::exit::problems_error;
 use slimfaas_cli::{connection, received};
 use slimfaas_config::{Config, env};
@@ -35,8 +36,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Args)]
 pub(crate) struct LocalTarget {
-    /// The store's directory; defaults to that of the slimfaas.local.yaml in or above the working
-    /// directory, and else to the gateway's.
+    /// The store's directory; defaults to that of the local gateway that runs here, or of the
+    /// slimfaas.local.yaml in or above the working directory, and else to the gateway's.
     #[arg(long, value_name = "DIR")]
     directory: Option<PathBuf>,
 }
@@ -170,6 +171,15 @@ impl LocalTarget {
 
     /// Returns the configuration that a gateway would have here.
     fn gateway_config(&self) -> Result<Config> {
+        // The manifest may name another store than `local run` or an overlay has chosen.
+        if self.directory.is_none()
+            && let LocalGateway::Running(endpoint) = project::find_gateway()
+        {
+            let mut config = env::from_process_for_local()?.config;
+            config.store_directory = config.store_directory.or(endpoint.store_directory);
+            return Ok(config);
+        }
+
         let (None, Some(root)) = (&self.directory, project::find_root()) else {
             return Ok(env::from_process()?.config);
         };

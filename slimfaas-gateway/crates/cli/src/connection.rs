@@ -31,6 +31,9 @@ const BODY_BYTES_MAX: usize = 256 << 20;
 
 const DEFAULT_URL: &str = "http://localhost:30021";
 
+/// The variable with the default of `--url`.
+const URL_VARIABLE: &str = "SLIMFAAS_URL";
+
 /// The options by which this build can select a gateway, for error messages.
 const GATEWAY_OPTIONS: &str = if cfg!(feature = "kubernetes") {
     "--namespace or --url"
@@ -45,7 +48,7 @@ const HELP_HEADING: &str =
 #[command(next_help_heading = HELP_HEADING)]
 pub(super) struct GatewayOptions {
     /// The gateway, as http://host:port.
-    #[arg(long, alias = "to", global = true, env = "SLIMFAAS_URL")]
+    #[arg(long, alias = "to", global = true, env = URL_VARIABLE)]
     url: Option<Uri>,
     #[command(flatten)]
     cluster: ClusterOptions,
@@ -222,6 +225,12 @@ impl GatewayOptions {
     /// the one at `--url`, the local one, the one in the kubeconfig's cluster, or the one at the
     /// default URL.
     pub(super) async fn locate(&self) -> Result<GatewayLocation> {
+        ensure!(
+            !(self.has_url_flag() && self.cluster.is_given()),
+            "--namespace and --context select a gateway in the cluster of the kubeconfig, so they \
+             cannot be combined with --url; with --url, write names as NAME.NAMESPACE"
+        );
+
         if !self.cluster.is_given() {
             let local_url = || self.selected_local()?.urls.first()?.parse().ok();
             if let Some(url) = self.url.clone().or_else(local_url) {
@@ -245,6 +254,14 @@ impl GatewayOptions {
 
         let cluster = self.cluster.locate().await?;
         Ok(cluster.unwrap_or(GatewayLocation::Url(Uri::from_static(DEFAULT_URL))))
+    }
+
+    /// Returns whether the URL is from the command line. Other flags override the variable, which
+    /// `conflicts_with` would reject too.
+    fn has_url_flag(&self) -> bool {
+        let default: Option<Uri> =
+            std::env::var_os(URL_VARIABLE).and_then(|text| text.to_str()?.parse().ok());
+        self.url.is_some() && self.url != default
     }
 
     pub(super) fn connect_directly(&self, url: Uri) -> Result<GatewayConnection> {

@@ -52,3 +52,11 @@ fn all_flags_share_the_syntax_of_durations() {
         check(&format!("{flag} soon -n shop"), 2, "invalid value");
     }
 }
+
+#[test]
+fn never_ignores_a_url_in_favour_of_the_cluster() {
+    for option in ["--namespace shop", "--context production"] {
+        let arguments = format!("queue purge web --all --yes --url http://127.0.0.1:1 {option}");
+        check(&arguments, 1, "cannot be combined with --url");
+    }
+}

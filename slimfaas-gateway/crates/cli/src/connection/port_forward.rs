@@ -4,6 +4,7 @@ use std::net::Ipv4Addr;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
+use http::Uri;
 use slimfaas_platform::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -65,9 +66,7 @@ impl GatewayConnection {
             None => gateway.token().await,
         };
 
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
-        let local_port = listener.local_addr()?.port();
-        let url = format!("http://localhost:{local_port}").parse()?;
+        let (listener, url) = listen_on_loopback().await?;
 
         // The connection owns this set, so that dropping it stops the forwarding.
         let mut forwarding = JoinSet::new();
@@ -82,5 +81,28 @@ impl GatewayConnection {
             scope,
             forwarding,
         })
+    }
+}
+
+/// Returns a listener on a free port, and its URL. That has the address, since `localhost` also
+/// resolves to `::1`, where another user could listen on the same port and receive the token.
+async fn listen_on_loopback() -> Result<(TcpListener, Uri)> {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
+    let url = format!("http://{}", listener.local_addr()?).parse()?;
+    Ok((listener, url))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_url_names_only_the_address_that_is_bound() {
+        let runtime = crate::control_runtime().unwrap();
+
+        let (listener, url) = runtime.block_on(listen_on_loopback()).unwrap();
+
+        assert_eq!(url.host(), Some("127.0.0.1"));
+        assert_eq!(url.port_u16(), Some(listener.local_addr().unwrap().port()));
     }
 }

@@ -113,17 +113,19 @@ pub struct LocalEndpoint {
 }
 
 impl LocalEndpoint {
-    /// Returns whether `url` is one of this gateway's, on the loopback interface.
+    /// Returns whether `url` is one of this gateway's.
     fn serves(&self, url: &Uri) -> bool {
-        if !matches!(url.host(), Some("localhost" | "127.0.0.1" | "[::1]")) {
-            return false;
-        }
-
         self.urls
             .iter()
             .filter_map(|text| text.parse::<Uri>().ok())
-            .any(|served| served.port_u16() == url.port_u16())
+            .any(|served| served.port_u16() == url.port_u16() && has_same_host(&served, url))
     }
+}
+
+/// Compares the hosts of two URLs; the names of the loopback interface are equal.
+fn has_same_host(one: &Uri, other: &Uri) -> bool {
+    let is_loopback = |url: &Uri| matches!(url.host(), Some("localhost" | "127.0.0.1" | "[::1]"));
+    one.host() == other.host() || (is_loopback(one) && is_loopback(other))
 }
 
 /// The gateway answered 404.
@@ -533,6 +535,19 @@ mod tests {
         assert!(endpoint.serves(&Uri::from_static("http://localhost:30021")));
         assert!(!endpoint.serves(&Uri::from_static("http://localhost:8080")));
         assert!(!endpoint.serves(&Uri::from_static("http://gateway.example:30021")));
+    }
+
+    #[test]
+    fn the_local_token_follows_the_listen_address() {
+        let endpoint = LocalEndpoint {
+            urls: vec!["http://192.168.1.5:30021".to_owned()],
+            token_file: PathBuf::new(),
+            store_directory: None,
+            dashboard: None,
+        };
+
+        assert!(endpoint.serves(&Uri::from_static("http://192.168.1.5:30021")));
+        assert!(!endpoint.serves(&Uri::from_static("http://localhost:30021")));
     }
 
     #[test]

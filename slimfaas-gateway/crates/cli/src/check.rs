@@ -112,9 +112,10 @@ pub(super) async fn run(arguments: CheckArguments) -> Result<()> {
     } else {
         count_findings(&report, Severity::Error)
     };
-    arguments
+    // A closed output counts as a success, so the verdict comes first.
+    let printed = arguments
         .output
-        .print(&value, || describe_report(&report, failure_count))?;
+        .print(&value, || describe_report(&report, failure_count));
 
     if report.origin == Origin::Cluster {
         ensure!(
@@ -125,7 +126,7 @@ pub(super) async fn run(arguments: CheckArguments) -> Result<()> {
         );
     }
     ensure!(failure_count == 0, "the check has failed");
-    Ok(())
+    printed
 }
 
 /// Examines the cluster's objects and the gateways' permissions, as far as the user may see them.

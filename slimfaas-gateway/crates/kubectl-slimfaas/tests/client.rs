@@ -60,3 +60,20 @@ fn never_ignores_a_url_in_favour_of_the_cluster() {
         check(&arguments, 1, "cannot be combined with --url");
     }
 }
+
+/// As in `slimfaas check | head` with `pipefail`.
+#[test]
+fn a_closed_output_does_not_hide_a_failed_check() {
+    let (reader, writer) = std::io::pipe().expect("a pipe opens");
+    drop(reader);
+
+    let output = Command::new(env!("CARGO_BIN_EXE_kubectl-slimfaas"))
+        .args(["check", "--strict", "--file", "absent.yaml"])
+        .stdout(writer)
+        .output()
+        .expect("the client starts");
+
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(error.contains("the check has failed"), "{error}");
+    assert_eq!(output.status.code(), Some(1));
+}

@@ -18,6 +18,9 @@ use slimfaas_platform::directory;
 /// The file in the state directory that holds the [`LocalEndpoint`].
 const ENDPOINT_FILE: &str = "endpoint.json";
 
+/// Starts the extension of a directory from [`claim_working_directory`]. No manifest's name does.
+const CLAIM_PREFIX: &str = "_";
+
 /// Returns whether the working directory belongs to a project with a manifest, or a gateway has
 /// ever been started in it.
 fn exists_here() -> bool {
@@ -148,7 +151,14 @@ fn find_in(project: &Path) -> Option<LocalEndpoint> {
         directories.push(dir);
     }
 
+    // The project's own gateway takes precedence over one that was only started in its directory.
+    directories.sort_by_key(|dir| is_claim(dir));
     directories.iter().find_map(|dir| read_endpoint(dir))
+}
+
+fn is_claim(dir: &Path) -> bool {
+    dir.extension()
+        .is_some_and(|name| name.as_bytes().starts_with(CLAIM_PREFIX.as_bytes()))
 }
 
 /// Writes the file, which is valid until the returned handle is closed.
@@ -174,8 +184,8 @@ pub(super) fn claim_working_directory(
     let project = usable_state_directory(Path::new(".")).context("no directory is writable")?;
     let state_hash = stable_hash(&[std::path::absolute(state_dir)?.as_os_str().as_bytes()]);
 
-    // Named like a manifest's directory, but no manifest's name starts with `_`.
-    let dir = project.with_extension(format!("_{state_hash:016x}"));
+    // Named like a manifest's directory, so that `manifest_directories` lists it.
+    let dir = project.with_extension(format!("{CLAIM_PREFIX}{state_hash:016x}"));
     directory::create_private(&dir)?;
 
     match find_gateway() {

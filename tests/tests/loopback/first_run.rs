@@ -360,6 +360,23 @@ fn commands_stay_local_whatever_the_manifest_is_named() -> Result<()> {
 }
 
 #[test]
+fn commands_prefer_the_gateway_of_the_project_to_another_that_was_started_there() -> Result<()> {
+    let project = Project::new()?;
+    let (own, _) = project.serve("--name first -- slimfaas example-function")?;
+    let (other, _) = up(&project, "directory: ../elsewhere", "")?;
+    for gateway in [&own, &other] {
+        wait_until("its address is recorded", LIMIT, || {
+            Ok(gateway.output().contains("Ctrl-C stops everything"))
+        })?;
+    }
+
+    wait_until("the status is of the project's gateway", LIMIT, || {
+        let status = project.run("slimfaas status");
+        Ok(status.is_ok_and(|status| status.contains("first")))
+    })
+}
+
+#[test]
 fn up_writes_nothing_into_the_project() -> Result<()> {
     let project = Project::new()?;
     let (gateway, _) = up(&project, "", "")?;

@@ -176,7 +176,12 @@ impl LocalTarget {
             && let LocalGateway::Running(endpoint) = project::find_gateway()
         {
             let mut config = env::from_process_for_local()?.config;
-            config.store_directory = config.store_directory.or(endpoint.store_directory);
+            if includes_store(
+                config.store_directory.as_deref(),
+                endpoint.store_directory.as_deref(),
+            ) {
+                config.store_directory = endpoint.store_directory;
+            }
             return Ok(config);
         }
 
@@ -203,6 +208,18 @@ impl LocalTarget {
                  docs/reference/kubernetes.md#change-the-storage",
             )
     }
+}
+
+/// Returns whether the directory from the environment, if there is one, stands for the store of the
+/// `running` gateway. With several nodes, each has its store in a subdirectory of it.
+fn includes_store(configured: Option<&Path>, running: Option<&Path>) -> bool {
+    let Some(configured) = configured else {
+        return true;
+    };
+    let Ok(configured) = std::path::absolute(configured) else {
+        return false;
+    };
+    running.and_then(Path::parent) == Some(configured.as_path())
 }
 
 /// Returns whether the init process is `slimfaas gateway`.
@@ -292,5 +309,19 @@ impl Read for Download<'_> {
             self.chunk = chunk;
         }
         (&mut self.chunk).reader().read(buffer)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_configured_directory_stands_for_the_store_of_its_first_node() {
+        let running = Some(Path::new("/data/slimfaas-0"));
+
+        assert!(includes_store(None, running));
+        assert!(includes_store(Some(Path::new("/data")), running));
+        assert!(!includes_store(Some(Path::new("/other")), running));
     }
 }

@@ -31,7 +31,8 @@ const BODY_BYTES_MAX: usize = 256 << 20;
 
 const DEFAULT_URL: &str = "http://localhost:30021";
 
-/// The variable with the default of `--url`.
+/// The variable with the default of `--url`. `--namespace` overrides it but conflicts with the
+/// flag, so clap must not merge the two.
 const URL_VARIABLE: &str = "SLIMFAAS_URL";
 
 /// The options by which this build can select a gateway, for error messages.
@@ -47,8 +48,8 @@ const HELP_HEADING: &str =
 #[derive(Args)]
 #[command(next_help_heading = HELP_HEADING)]
 pub(super) struct GatewayOptions {
-    /// The gateway, as http://host:port.
-    #[arg(long, alias = "to", global = true, env = URL_VARIABLE)]
+    /// The gateway, as http://host:port; by default $SLIMFAAS_URL.
+    #[arg(long, alias = "to", global = true)]
     url: Option<Uri>,
     #[command(flatten)]
     cluster: ClusterOptions,
@@ -203,7 +204,8 @@ impl GatewayOptions {
 
     /// Returns the gateway that was started in this directory, unless the options select another.
     pub(super) fn selected_local(&self) -> Option<&LocalEndpoint> {
-        let is_overridden = self.url.is_some() || self.cluster.is_given();
+        let has_url = self.url.is_some() || std::env::var_os(URL_VARIABLE).is_some();
+        let is_overridden = has_url || self.cluster.is_given();
         match &self.local {
             LocalGateway::Running(endpoint) if !is_overridden => Some(endpoint),
             _ => None,
@@ -228,14 +230,14 @@ impl GatewayOptions {
     /// default URL.
     pub(super) async fn locate(&self) -> Result<GatewayLocation> {
         ensure!(
-            !(self.has_url_flag() && self.cluster.is_given()),
+            self.url.is_none() || !self.cluster.is_given(),
             "--namespace and --context select a gateway in the cluster of the kubeconfig, so they \
              cannot be combined with --url; with --url, write names as NAME.NAMESPACE"
         );
 
         if !self.cluster.is_given() {
             let local_url = || self.selected_local()?.urls.first()?.parse().ok();
-            if let Some(url) = self.url.clone().or_else(local_url) {
+            if let Some(url) = self.given_url()?.or_else(local_url) {
                 return Ok(GatewayLocation::Url(url));
             }
 
@@ -258,12 +260,20 @@ impl GatewayOptions {
         Ok(cluster.unwrap_or(GatewayLocation::Url(Uri::from_static(DEFAULT_URL))))
     }
 
-    /// Returns whether the URL is from the command line. Other flags override the variable, which
-    /// `conflicts_with` would reject too.
-    fn has_url_flag(&self) -> bool {
-        let default: Option<Uri> =
-            std::env::var_os(URL_VARIABLE).and_then(|text| text.to_str()?.parse().ok());
-        self.url.is_some() && self.url != default
+    /// Returns the URL from the command line, or else from the environment.
+    fn given_url(&self) -> Result<Option<Uri>> {
+        if self.url.is_some() {
+            return Ok(self.url.clone());
+        }
+        let Some(text) = std::env::var_os(URL_VARIABLE) else {
+            return Ok(None);
+        };
+
+        let url = text
+            .to_string_lossy()
+            .parse::<Uri>()
+            .with_context(|| format!("{URL_VARIABLE} must have the form http://host:port"))?;
+        Ok(Some(url))
     }
 
     pub(super) fn connect_directly(&self, url: Uri) -> Result<GatewayConnection> {

@@ -61,6 +61,33 @@ fn never_ignores_a_url_in_favour_of_the_cluster() {
     }
 }
 
+#[test]
+fn a_namespace_overrides_the_url_of_the_environment_but_not_an_equal_flag() {
+    for (arguments, expected) in [
+        ("queue", "no gateway at http://127.0.0.1:1"),
+        ("queue -n shop", "kubeconfig"),
+        (
+            "queue -n shop --url http://127.0.0.1:1",
+            "cannot be combined",
+        ),
+    ] {
+        let output = Command::new(env!("CARGO_BIN_EXE_kubectl-slimfaas"))
+            .args(arguments.split(' '))
+            .env("KUBECONFIG", "absent")
+            .env("SLIMFAAS_URL", "http://127.0.0.1:1")
+            .output()
+            .expect("the client starts");
+
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(error.contains(expected), "{arguments}: {error}");
+        assert_eq!(
+            error.contains("cannot be combined"),
+            arguments.contains("--url"),
+            "{arguments}: {error}"
+        );
+    }
+}
+
 /// As in `slimfaas check | head` with `pipefail`.
 #[test]
 fn a_closed_output_does_not_hide_a_failed_check() {

@@ -39,6 +39,7 @@ use slimfaas_permits::{
     ExhaustedLimit, Gateways, PermitScope, Reservation, ReservationId, UnreturnedPermits,
 };
 use slimfaas_platform::clock::{self, Tick};
+use slimfaas_platform::shared_permits::{PermitHolder, SharedPermits};
 use slimfaas_platform::{drain, workers};
 use slimfaas_registry::Registry;
 use slimfaas_registry::view::Function;
@@ -83,7 +84,11 @@ const REPLY_LIMITS_MAX: usize = 1250;
 
 /// Maximum functions for which permits are requested concurrently, since Raft and relayed RPCs
 /// share the peer connections.
-const ACQUISITIONS_MAX: usize = 64;
+const ACQUISITIONS_MAX: usize = 96;
+
+/// The part of [`ACQUISITIONS_MAX`] that namespaces divide, of which one can have 64. The rest is for
+/// the first acquisitions of other namespaces.
+const ACQUISITIONS_SHARED: usize = 72;
 
 /// Duration of the lease. The rest of [`LOST_AFTER`] is for detecting a partition, and for requests
 /// to finish.
@@ -307,19 +312,28 @@ impl PermitBroker {
     async fn resolve_shortages(self: &Arc<Self>, gateways: &Gateways) {
         let mut tasks = JoinSet::new();
         let mut acquiring = BTreeSet::new();
+        // An acquisition lasts while requests wait, so a namespace with many overloaded functions
+        // could otherwise keep all others from borrowing.
+        let shared = SharedPermits::new(ACQUISITIONS_SHARED);
+        let mut shares: BTreeMap<Arc<str>, Arc<PermitHolder>> = BTreeMap::new();
 
         loop {
             tokio::select! {
                 biased; // waiting calls first
                 functions = self.registry.permits.shortages() => {
                     for id in functions.difference(&acquiring) {
-                        tasks.spawn(Arc::clone(self).acquire(gateways.clone(), id.clone()));
+                        let share = shares
+                            .entry(Arc::clone(&id.namespace))
+                            .or_insert_with(|| Arc::new(shared.holder()));
+                        let share = Arc::clone(share);
+                        tasks.spawn(Arc::clone(self).acquire(gateways.clone(), id.clone(), share));
                     }
                     acquiring.extend(functions);
                 }
                 Some(ended) = tasks.join_next() => {
                     if let Some(id) = workers::unless_panicked(ended) {
                         acquiring.remove(&id);
+                        shares.retain(|_, share| Arc::strong_count(share) > 1);
                         // A call may have begun to wait while the task ended.
                         self.note_if_awaited(&id);
                     }
@@ -351,8 +365,15 @@ impl PermitBroker {
 
 /// This gateway's requests to borrow and reclaim permits.
 impl PermitBroker {
-    /// Acquires permits for a function while its requests are waiting. Returns the function's id.
-    async fn acquire(self: Arc<Self>, gateways: Gateways, id: FunctionId) -> FunctionId {
+    /// Acquires permits for a function while its requests are waiting, once the `share` of its
+    /// namespace admits that. Returns the function's id.
+    async fn acquire(
+        self: Arc<Self>,
+        gateways: Gateways,
+        id: FunctionId,
+        share: Arc<PermitHolder>,
+    ) -> FunctionId {
+        let _turn = share.acquire().await;
         let Ok(_permit) = self.acquisitions.acquire().await else {
             return id;
         };
@@ -888,4 +909,115 @@ fn pod_name(function: &Function, scope: PermitScope) -> Option<String> {
 /// Formats a set of gateways as requests carry it.
 fn joined_names(gateways: &Gateways) -> String {
     gateways.names().join(",")
+}
+
+#[cfg(test)]
+mod tests {
+    use slimfaas_model::spec::{ConcurrencyLimits, FunctionSpec};
+    use slimfaas_permits::Permits;
+    use slimfaas_registry::FunctionReport;
+
+    use super::*;
+
+    const LIMITS: ConcurrencyLimits = ConcurrencyLimits {
+        per_function: Some(2),
+        per_pod: None,
+        includes_synchronous: true,
+    };
+
+    type Services = Arc<Mutex<BTreeMap<Arc<str>, Arc<dyn PeerService>>>>;
+
+    /// A transport without delays or losses.
+    struct DirectTransport {
+        sender: Arc<str>,
+        services: Services,
+    }
+
+    impl PermitTransport for DirectTransport {
+        fn call<'a>(&'a self, gateway: &'a str, request: Bytes, _: Duration) -> PermitRpc<'a> {
+            let service = Arc::clone(&self.services.lock()[gateway]);
+            Box::pin(async move {
+                let reply = service.serve(Arc::clone(&self.sender), request).await;
+                reply.map_err(CallError::Failed)
+            })
+        }
+    }
+
+    fn registry_with(functions: &[FunctionId]) -> Arc<Registry> {
+        let registry = Registry::new("shop");
+        let spec = Arc::new(FunctionSpec {
+            concurrency: LIMITS,
+            ..FunctionSpec::default()
+        });
+        for id in functions {
+            registry.put(FunctionReport {
+                spec: Arc::clone(&spec),
+                ..FunctionReport::deployment(id.clone())
+            });
+        }
+        registry
+    }
+
+    /// Starts a gateway for each registry. They run until the result is dropped.
+    fn start_gateways(registries: [&Arc<Registry>; 2], drain: &drain::Watch) -> JoinSet<()> {
+        let peers = ["a", "b"].map(|name| Peer {
+            name: name.into(),
+            address: ([127, 0, 0, 1], 1).into(),
+            ready: true,
+        });
+        let services = Services::default();
+
+        let mut tasks = JoinSet::new();
+        for (peer, registry) in peers.iter().zip(registries) {
+            let transport = DirectTransport {
+                sender: Arc::clone(&peer.name),
+                services: Arc::clone(&services),
+            };
+            let limiter = ConcurrencyLimiter::new(Arc::clone(registry), &peer.name, transport);
+            let service = limiter.service();
+            services.lock().insert(Arc::clone(&peer.name), service);
+
+            let membership = watch::Sender::new(Arc::<[Peer]>::from(peers.to_vec()));
+            let is_listed = watch::Sender::new(true);
+            let running = limiter.run(membership.subscribe(), is_listed.subscribe(), drain.clone());
+            tasks.spawn(async move {
+                running.await;
+                drop((membership, is_listed));
+            });
+        }
+        tasks
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn overloaded_functions_of_one_namespace_do_not_delay_the_permits_of_another() {
+        let mut ids: Vec<FunctionId> = (0..ACQUISITIONS_MAX)
+            .map(|number| FunctionId::new("shop", format!("f{number}").as_str()))
+            .collect();
+        ids.push(FunctionId::new("bank", "ledger"));
+        let registry = registry_with(&ids);
+        let (_trigger, drain) = drain::channel();
+        let _gateways = start_gateways([&registry, &registry_with(&ids)], &drain);
+        tokio::time::sleep(3 * REBALANCE_INTERVAL).await;
+
+        let view = Arc::clone(&registry.view());
+        let mut waiters = Vec::new();
+        for id in &ids[..ACQUISITIONS_MAX] {
+            let function = view.function(id).unwrap();
+            waiters.push(function.live.permits.queue.join());
+            registry.note_shortage(function);
+        }
+        tokio::time::sleep(WAITER_POLL).await;
+
+        // One request takes this gateway's only permit, and a second one waits for the peer's.
+        let ledger = view.function(&ids[ACQUISITIONS_MAX]).unwrap();
+        let permits = &ledger.live.permits;
+        let pod = Permits::default();
+        assert_eq!(permits.try_acquire(&pod, LIMITS), Ok(()));
+        assert!(permits.try_acquire(&pod, LIMITS).is_err());
+        waiters.push(permits.queue.join());
+        registry.note_shortage(ledger);
+
+        tokio::time::sleep(BACKOFF_MAX).await;
+        assert_eq!(permits.try_acquire(&pod, LIMITS), Ok(()));
+    }
 }

@@ -11,7 +11,7 @@ use slimfaas_proxy::queued::{Accepted, Delay, RequestedOptions, ScopedKey};
 use slimfaas_registry::view::Function;
 use slimfaas_store::Store;
 use slimfaas_store::state::queue::call::{CallOptions, IdempotencyKey, ResultRetention, Start};
-use slimfaas_store::state::queue::request::{Policy, RETRIES_MAX};
+use slimfaas_store::state::queue::request::Policy;
 
 use crate::callback::callback_target;
 use crate::random::random;
@@ -28,19 +28,8 @@ pub(super) fn policy(spec: &FunctionSpec) -> Policy {
     let interval = spec.async_options.request_interval.unwrap_or_default();
     Policy {
         timeout_ms: millis(calls.http_timeout),
-        retry_delays_ms: calls
-            .retry_delays
-            .iter()
-            .take(RETRIES_MAX)
-            .copied()
-            .map(millis)
-            .collect(),
-        retry_statuses: calls
-            .retry_statuses
-            .iter()
-            .take(RETRIES_MAX)
-            .copied()
-            .collect(),
+        retry_delays_ms: calls.retry_delays.iter().copied().map(millis).collect(),
+        retry_statuses: calls.retry_statuses.clone(),
         postponement_ms: millis(spec.async_options.postponement),
         when_full: spec.async_options.when_full,
         interval_us: u64::try_from(interval.as_micros()).unwrap_or(u64::MAX),
@@ -188,5 +177,21 @@ mod tests {
             ..FunctionSpec::default()
         };
         assert_eq!(policy(&spec), expected);
+    }
+
+    #[test]
+    fn policy_has_all_retries_and_statuses_that_the_annotation_allows() {
+        let spec = FunctionSpec {
+            async_calls: CallPolicy {
+                http_timeout: Duration::from_secs(120),
+                retry_delays: vec![Duration::from_secs(60); 100],
+                retry_statuses: (100..=599).collect(),
+            },
+            ..FunctionSpec::default()
+        };
+
+        let stored = policy(&spec);
+        assert_eq!(stored.retry_delays_ms, [60_000; 100]);
+        assert_eq!(stored.retry_statuses, spec.async_calls.retry_statuses);
     }
 }

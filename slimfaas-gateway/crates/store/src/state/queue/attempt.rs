@@ -7,9 +7,6 @@ use slimfaas_model::time::duration::millis;
 
 use crate::state::error_text;
 
-/// Maximum number of retry delays, and of retry statuses, in a policy. Further ones are ignored.
-pub const RETRIES_MAX: usize = 64;
-
 record! {
     /// The present settings of a function, which apply to all requests in its queue.
     #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -17,7 +14,7 @@ record! {
         /// Timeout in milliseconds from sending the request to the end of the response, and from a
         /// 202 to its completion report.
         pub timeout_ms: u64,
-        /// Delay before each retry in milliseconds; at most [`RETRIES_MAX`] entries.
+        /// Delay before each retry in milliseconds.
         pub retry_delays_ms: Vec<u64>,
         /// HTTP status codes that cause a retry.
         pub retry_statuses: Vec<u16>,

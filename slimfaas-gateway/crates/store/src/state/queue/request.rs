@@ -5,9 +5,7 @@ use slimfaas_model::codec::{fixed, record, tagged, trailing};
 use slimfaas_model::net::client::ClientId;
 use slimfaas_model::queue::request::BodyFile;
 
-pub use crate::state::queue::attempt::{
-    AttemptEnd, AttemptRecord, Policy, RETRIES_MAX, ReportedOutcome,
-};
+pub use crate::state::queue::attempt::{AttemptEnd, AttemptRecord, Policy, ReportedOutcome};
 use crate::state::queue::call::{CallExtras, CallOptions, CarriedResponse, Start};
 use crate::state::queue::flow::{Flow, FlowId, ReadyClass};
 

@@ -451,7 +451,8 @@ impl Reporter {
             handovers: gateway.visible_ids(&traffic.handovers),
             agents: state.agents,
         };
-        state.exceeded.extend(limit_size(&mut report));
+        let exceeded = limit_size(&mut report, gateway, &traffic);
+        state.exceeded.extend(exceeded);
         report
     }
 
@@ -499,43 +500,70 @@ impl ReporterState {
     }
 }
 
-/// Drops the connections and denials of the largest namespaces until a report fits its limit.
+/// Drops the largest namespaces from a report on `traffic` to `gateway` until it fits its limit.
 ///
 /// Tenants choose the names in a report, and a gateway would reject it for all of them. A pod whose
-/// connections are not reported is not stopped.
-fn limit_size(report: &mut NodeReport) -> ExceededLimits {
+/// connections are not reported is not stopped. The freezable pods stay, since votes refer to their
+/// positions. They all run on this node, so they are few.
+fn limit_size(
+    report: &mut NodeReport,
+    gateway: &KnownGateway,
+    traffic: &NodeTraffic,
+) -> ExceededLimits {
     let mut exceeded = ExceededLimits::new();
     let mut bytes = json_bytes(report);
     if bytes <= REPORT_BYTES_MAX {
         return exceeded;
     }
 
-    let mut totals = Tally::<Arc<str>>::default();
-    for pod in &report.connections {
-        totals.add(pod.namespace.as_str().into(), json_bytes(pod));
-    }
-    for denial in &report.denials {
-        totals.add(denial.namespace.as_str().into(), json_bytes(denial));
-    }
+    let totals = bytes_by_namespace(report, gateway, traffic);
     let mut largest_first = Vec::from_iter(totals.iter());
     largest_first.sort_by_key(|(_, total)| Reverse(*total));
 
+    let mut narrowed = gateway.clone();
     for (namespace, total) in largest_first {
         if bytes <= REPORT_BYTES_MAX {
             break;
         }
         bytes -= total;
-        report
-            .connections
-            .retain(|pod| *pod.namespace != **namespace);
-        report
-            .denials
-            .retain(|denial| *denial.namespace != **namespace);
+        narrowed.authority.remove(namespace);
         exceeded
             .entry(AgentLimit::ReportSize)
             .or_insert_with(|| Arc::clone(namespace));
     }
+
+    report.guards = narrowed.visible(&report.guards, |guard| &guard.namespace);
+    report.denials = narrowed.visible(&report.denials, |denial| &denial.namespace);
+    report.connections = narrowed.visible(&report.connections, |pod| &pod.namespace);
+    report.closings = narrowed.visible_ids(&traffic.closings);
+    report.handovers = narrowed.visible_ids(&traffic.handovers);
     exceeded
+}
+
+/// Returns the size of each namespace's part of a report, without its freezable pods.
+fn bytes_by_namespace(
+    report: &NodeReport,
+    gateway: &KnownGateway,
+    traffic: &NodeTraffic,
+) -> Tally<Arc<str>> {
+    let mut totals = Tally::<Arc<str>>::default();
+    for guard in &report.guards {
+        totals.add(guard.namespace.as_str().into(), json_bytes(guard));
+    }
+    for denial in &report.denials {
+        totals.add(denial.namespace.as_str().into(), json_bytes(denial));
+    }
+    for pod in &report.connections {
+        totals.add(pod.namespace.as_str().into(), json_bytes(pod));
+    }
+
+    // The report has only the ids of confirmations.
+    for Confirmation { function, id } in traffic.closings.iter().chain(&traffic.handovers) {
+        if gateway.may_see(&function.namespace) {
+            totals.add(Arc::clone(&function.namespace), json_bytes(id));
+        }
+    }
+    totals
 }
 
 fn json_bytes(value: &impl Serialize) -> u64 {
@@ -759,5 +787,57 @@ mod tests {
         }
         let expected = [(AgentLimit::ReportSize, "hostile".into())];
         assert_eq!(link.take_exceeded(), expected.into());
+    }
+
+    #[tokio::test]
+    async fn guards_and_confirmations_count_towards_a_tenants_part_of_a_report() {
+        let mut shared = gateway("slimfaas", "0");
+        shared.authority = ["shop".into(), "hostile".into()].into();
+        let guard = |namespace: &str| GuardReport {
+            namespace: namespace.into(),
+            function: "f".repeat(253),
+            pod: "p".repeat(253),
+            problem: None,
+        };
+        let confirmations = |hostile_count: usize| {
+            let hostile = Confirmation {
+                function: FunctionId::new("hostile", "f"),
+                id: u64::MAX,
+            };
+            let mut all = vec![hostile; hostile_count];
+            all.push(Confirmation {
+                function: FunctionId::new("shop", "orders"),
+                id: 7,
+            });
+            all
+        };
+        let expected = NodeReport {
+            node: "node".to_owned(),
+            guards: vec![guard("shop")],
+            connections: vec![PodConnections {
+                namespace: "shop".into(),
+                ..PodConnections::default()
+            }],
+            closings: vec![7],
+            handovers: vec![7],
+            ..NodeReport::default()
+        };
+
+        for (guard_count, closings, handovers) in [(2000, 0, 0), (0, 60_000, 0), (0, 0, 60_000)] {
+            let link = GatewayLink::start("node".to_owned(), None);
+            let mut guards = vec![guard("hostile"); guard_count];
+            guards.push(guard("shop"));
+            link.publish(NodeFacts { guards, agents: 0 });
+            link.publish_traffic(NodeTraffic {
+                connections: expected.connections.clone(),
+                closings: confirmations(closings),
+                handovers: confirmations(handovers),
+            });
+
+            let report = link.reporter.take_report(&shared, &PodReports::new());
+
+            assert!(json_bytes(&report) <= REPORT_BYTES_MAX);
+            assert_eq!(report, expected);
+        }
     }
 }

@@ -78,7 +78,7 @@ pub(crate) enum AgentLimit {
     #[error("further denied callers of a function are counted, but not named")]
     Denials,
     /// Size of a report to a gateway.
-    #[error("the connections of the largest namespace are not reported, so its pods stay awake")]
+    #[error("the largest namespace is left out of a report, so its pods stay awake")]
     ReportSize,
 }
 

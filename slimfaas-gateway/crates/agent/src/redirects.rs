@@ -471,6 +471,7 @@ impl ObservedServices {
         self.addresses
             .retain(|_, redirected| now < redirected.last_seen + ADDRESS_LINGER);
 
+        let mut kept = Vec::new();
         let mut released = Vec::new();
         for pod in pods {
             match functions.decide_address(pod) {
@@ -484,15 +485,25 @@ impl ObservedServices {
                         self.addresses.insert(ip, redirected);
                     }
                 }
-                AddressAction::KeepAsIs => {}
+                AddressAction::KeepAsIs => kept.push(pod),
                 AddressAction::Release => released.extend(pod.ips()),
             }
         }
 
         // Releases come last, so that they win if an address has been given to another pod.
+        for pod in kept {
+            released.extend(pod.ips().filter(|ip| self.is_of_former_pod(*ip, pod)));
+        }
         for ip in released {
             self.addresses.remove(&ip);
         }
+    }
+
+    /// Returns whether an address of `pod` is redirected for another pod that had it before.
+    fn is_of_former_pod(&self, ip: IpAddr, pod: &NodePod) -> bool {
+        self.addresses
+            .get(&ip)
+            .is_some_and(|former| former.owner != pod.owner || former.name != pod.name)
     }
 
     fn pods_by_function<'a, 'pod: 'a>(
@@ -790,6 +801,30 @@ mod tests {
             plan(&mut observed, &[], now + ADDRESS_LINGER).destinations,
             ["10.96.0.1:80"]
         );
+    }
+
+    #[test]
+    fn a_reused_address_is_released_even_if_its_new_pod_is_first_seen_ready() {
+        for (namespace, name) in [("bank", "orders"), ("shop", "ledger")] {
+            let mut observed = ObservedServices::default();
+            let now = clock::now();
+            add(&mut observed, "shop", "orders", 1, SliceMode::Active);
+            add(&mut observed, namespace, name, 2, SliceMode::Active);
+            let redirects_address = |observed: &mut ObservedServices, pod: NodePod| {
+                let destinations = plan(observed, &[pod], now).destinations;
+                destinations.iter().any(|from| from == "10.0.1.1:8080")
+            };
+
+            let former = pod("shop", "orders", "10.0.1.1");
+            assert!(redirects_address(&mut observed, former));
+
+            let successor = NodePod {
+                may_refuse: false,
+                is_ready: true,
+                ..pod(namespace, name, "10.0.1.1")
+            };
+            assert!(!redirects_address(&mut observed, successor), "{namespace}");
+        }
     }
 
     #[test]

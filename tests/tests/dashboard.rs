@@ -91,7 +91,7 @@ jobs:
     /// Extracts the sign-in link from the output of `slimfaas local up`.
     fn link(log: &str) -> Option<String> {
         log.split_whitespace()
-            .find(|word| word.starts_with("http://localhost:") && word.contains("/#token="))
+            .find(|word| word.starts_with("http://127.0.0.1:") && word.contains("/#token="))
             .map(str::to_owned)
     }
 

@@ -297,7 +297,7 @@ fn local_up_prints_a_link_with_a_token() -> Result<()> {
     gateway.wait_for_log("/#token=")?;
     let log = gateway.log();
     let link = format!(
-        "Dashboard: http://localhost:{}/#token=",
+        "Dashboard: http://127.0.0.1:{}/#token=",
         gateway.dashboard.port()
     );
     let token = log

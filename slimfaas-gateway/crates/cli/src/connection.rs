@@ -114,19 +114,14 @@ pub struct LocalEndpoint {
 }
 
 impl LocalEndpoint {
-    /// Returns whether `url` is one of this gateway's.
+    /// Returns whether `url` has one of this gateway's addresses. `localhost` is none of them, since
+    /// another user may listen on the same port of `::1`.
     fn serves(&self, url: &Uri) -> bool {
         self.urls
             .iter()
             .filter_map(|text| text.parse::<Uri>().ok())
-            .any(|served| served.port_u16() == url.port_u16() && has_same_host(&served, url))
+            .any(|served| served.authority() == url.authority())
     }
-}
-
-/// Compares the hosts of two URLs; the names of the loopback interface are equal.
-fn has_same_host(one: &Uri, other: &Uri) -> bool {
-    let is_loopback = |url: &Uri| matches!(url.host(), Some("localhost" | "127.0.0.1" | "[::1]"));
-    one.host() == other.host() || (is_loopback(one) && is_loopback(other))
 }
 
 /// The gateway answered 404.
@@ -542,8 +537,9 @@ mod tests {
             dashboard: None,
         };
 
-        assert!(endpoint.serves(&Uri::from_static("http://localhost:30021")));
-        assert!(!endpoint.serves(&Uri::from_static("http://localhost:8080")));
+        assert!(endpoint.serves(&Uri::from_static("http://127.0.0.1:30021")));
+        assert!(!endpoint.serves(&Uri::from_static("http://127.0.0.1:8080")));
+        assert!(!endpoint.serves(&Uri::from_static("http://localhost:30021")));
         assert!(!endpoint.serves(&Uri::from_static("http://gateway.example:30021")));
     }
 

@@ -8,7 +8,7 @@
 //! directions, so that they neither receive the credentials of a sign-on proxy nor instruct that
 //! proxy or the browser.
 
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::uri::PathAndQuery;
@@ -235,17 +235,18 @@ fn wrap_headers(headers: &HeaderMap) -> HeaderMap {
     wrapped
 }
 
-/// A link that opens the dashboard on this machine.
-pub fn dashboard_link(address: SocketAddr, admin: Option<&RoleToken>) -> String {
-    let host = match address.ip() {
-        ip if ip.is_loopback() || ip.is_unspecified() => "localhost".to_owned(),
-        _ => address.ip().to_string(),
-    };
+/// A link that opens the dashboard on this machine. It has the bound address instead of `localhost`,
+/// or another user could get the token by listening on the same port of `::1`.
+pub fn dashboard_link(mut address: SocketAddr, admin: Option<&RoleToken>) -> String {
+    if address.ip().is_unspecified() {
+        address.set_ip(Ipv4Addr::LOCALHOST.into());
+    }
+
     let token = admin
         .and_then(RoleToken::current)
         .map(|token| format!("#token={token}"))
         .unwrap_or_default();
-    format!("http://{host}:{}/{token}", address.port())
+    format!("http://{address}/{token}")
 }
 
 #[cfg(test)]
@@ -345,9 +346,10 @@ mod tests {
             |address: &str, token| dashboard_link(address.parse().expect("an address"), token);
         assert_eq!(
             link("127.0.0.1:30019", Some(&token)),
-            format!("http://localhost:30019/#token={secret}")
+            format!("http://127.0.0.1:30019/#token={secret}")
         );
-        assert_eq!(link("[::]:5001", None), "http://localhost:5001/");
+        assert_eq!(link("[::]:5001", None), "http://127.0.0.1:5001/");
+        assert_eq!(link("[::1]:5001", None), "http://[::1]:5001/");
         assert_eq!(link("192.0.2.7:5001", None), "http://192.0.2.7:5001/");
     }
 }

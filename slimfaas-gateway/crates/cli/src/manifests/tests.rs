@@ -1290,6 +1290,30 @@ fn the_preview_promises_only_a_declared_grace_period() {
 }
 
 #[test]
+fn a_cluster_that_stops_in_order_is_not_drained() {
+    let parallel = json!({"spec": {"podManagementPolicy": "Parallel"}});
+
+    for (member, port, expected) in [
+        (quorum(), "sql", 30),
+        (patched(quorum(), parallel), "sql", 90),
+        (quorum(), "metrics", 90),
+        (database("Retain"), "sql", 90),
+    ] {
+        let member = annotated(member, "SafeToStop", "true");
+        let report = as_group(vec![
+            annotated(member, "DrainSeconds", "90"),
+            service("db", port),
+            deployment("web", "serve"),
+            service("web", "http"),
+        ]);
+
+        let mut sleeps = report.groups[0].sleeps.iter();
+        let db = sleeps.find(|member| member.object.ends_with("/db"));
+        assert_eq!(db.unwrap().grace_seconds, expected, "{port}");
+    }
+}
+
+#[test]
 fn warns_of_a_drain_that_would_put_two_pods_on_one_claim() {
     let member = annotated(function("web"), "DrainSeconds", "90");
     let mut member = annotated(member, "SafeToStop", "true");

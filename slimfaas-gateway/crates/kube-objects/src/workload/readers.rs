@@ -91,6 +91,7 @@ impl Workload {
             first_ordinal: first_ordinal.map_or(0, unsigned),
             lifecycle: WorkloadLifecycle {
                 has_stable_pods: true,
+                stops_in_order: spec.pod_management_policy.as_deref() != Some("Parallel"),
                 deletes_claims: has_claims && when_scaled.as_deref() == Some("Delete"),
                 ..workload.lifecycle
             },
@@ -123,6 +124,8 @@ impl Workload {
         let when_scaled = &spec["persistentVolumeClaimRetentionPolicy"]["whenScaled"];
         let keeps_claims = has_stable_pods && when_scaled != "Delete";
         workload.lifecycle.has_stable_pods = has_stable_pods;
+        workload.lifecycle.stops_in_order =
+            has_stable_pods && spec["podManagementPolicy"] != "Parallel";
         workload.lifecycle.deletes_claims = has_claims && !keeps_claims;
         Some(workload)
     }

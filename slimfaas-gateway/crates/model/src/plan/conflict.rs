@@ -144,6 +144,12 @@ pub enum Conflict {
          strategy Recreate or a volume claim; set terminationGracePeriodSeconds: {0} instead"
     )]
     DrainWouldOverlap(u64),
+    /// A drain deletes all pods at once, although a cluster may need its first pod to stop last.
+    #[error(
+        "the pods keep their own grace period, since a drain would stop them all at once despite \
+         podManagementPolicy OrderedReady; set terminationGracePeriodSeconds: {0} instead"
+    )]
+    DrainWouldBreakOrder(u64),
     /// An operator would undo the scaling, or take it for a failure.
     #[error("the operator of the {0} owns it; see docs/guides/operators.md")]
     Operated(String),
@@ -196,7 +202,7 @@ impl Conflict {
             Self::AmbiguousPort { .. } => "SlimFaas/Port",
             // Only the problems of annotations need attention.
             Self::NoPort { .. } => "containerPort",
-            Self::DrainWouldOverlap(_) => "SlimFaas/DrainSeconds",
+            Self::DrainWouldOverlap(_) | Self::DrainWouldBreakOrder(_) => "SlimFaas/DrainSeconds",
             Self::NetworkPolicy(_)
             | Self::NoService
             | Self::NoEligibleService { .. }

@@ -104,6 +104,8 @@ pub enum ClaimRisk {
 pub struct WorkloadLifecycle {
     /// The pods come back under their names, as those of a StatefulSet do.
     pub has_stable_pods: bool,
+    /// A scale-down stops one pod at a time, from the highest ordinal, as with `OrderedReady`.
+    pub stops_in_order: bool,
     /// Kubernetes deletes the volume claims of each replica that is removed.
     pub deletes_claims: bool,
     /// Kind and name of the object from which an operator maintains the workload.

@@ -222,6 +222,15 @@ fn has_service(input: &PlanInput<'_>, workload: WorkloadTraits<'_>) -> bool {
     services.any(|bound| workload.pod.ports.is_called_by(bound.service))
 }
 
+/// Returns whether the pods may be a cluster that, like Galera, starts again only from the pod that
+/// has stopped last. Workers lack a claim or a Service, and need their drain more than an order.
+fn may_need_ordered_stop(input: &PlanInput<'_>, workload: WorkloadTraits<'_>) -> bool {
+    workload.lifecycle.stops_in_order
+        && may_be_cluster(input.spec, workload)
+        && workload.pod.has_claim
+        && has_service(input, workload)
+}
+
 fn resolve_drain(
     input: &PlanInput<'_>,
     workload: WorkloadTraits<'_>,
@@ -233,12 +242,14 @@ fn resolve_drain(
 
     let own_period = workload.pod.grace_period.unwrap_or(DEFAULT_GRACE_PERIOD);
     let declared = input.spec.drain_time;
+    let extension = declared.filter(|time| *time > own_period);
+    let extension_seconds = extension.map(|time| time.as_secs());
     if workload.excludes_overlap {
-        if let Some(time) = declared
-            && time > own_period
-        {
-            conflicts.push(Conflict::DrainWouldOverlap(time.as_secs()));
-        }
+        conflicts.extend(extension_seconds.map(Conflict::DrainWouldOverlap));
+        return PodDrain::None;
+    }
+    if may_need_ordered_stop(input, workload) {
+        conflicts.extend(extension_seconds.map(Conflict::DrainWouldBreakOrder));
         return PodDrain::None;
     }
 

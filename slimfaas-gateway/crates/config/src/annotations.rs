@@ -31,8 +31,8 @@ use slimfaas_model::spec::FunctionSpec;
 
 use self::draft::{AnnotationText, PREFIX, PROBLEMS_MAX, Problems, SpecDraft};
 pub use self::group::{
-    DRY_RUN, GROUP, INHERITED, NAMESPACE_ONLY, NamespaceAnnotations, OBSERVED, PAUSED,
-    RELAYED_CALLERS, SAFE_TO_STOP, WORKLOAD_ANNOTATIONS, group_name, is_function,
+    DRAIN_SECONDS, DRY_RUN, GROUP, INHERITED, NAMESPACE_ONLY, NamespaceAnnotations, OBSERVED,
+    PAUSED, RELAYED_CALLERS, SAFE_TO_STOP, WORKLOAD_ANNOTATIONS, group_name, is_function,
     is_infrastructure, of_workload, opts_out,
 };
 pub use self::lists::{EXCLUDED_CALLERS, caller_name, unmatched_exclusion};

@@ -487,6 +487,7 @@ impl PlannedPod {
             pod: &self.traits,
             can_surge: false,
             excludes_overlap: false,
+            has_own_drain_time: false,
             claim_risk: ClaimRisk::None,
             named_pods: 0,
             lifecycle: &WorkloadLifecycle::default(),

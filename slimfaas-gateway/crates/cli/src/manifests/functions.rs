@@ -289,7 +289,6 @@ impl<'a> SimulatedGateway<'a> {
                 | Conflict::ExclusiveClaim
                 | Conflict::ProbeCallsPod(_)
                 | Conflict::NoPort { .. }
-                | Conflict::DrainWouldBreakOrder(_)
                 | Conflict::DrainWouldOverlap(_) => Finding::warning(object, conflict.to_problem()),
                 _ => Finding::error(object, conflict.to_problem()),
             };

@@ -1290,18 +1290,39 @@ fn the_preview_promises_only_a_declared_grace_period() {
 }
 
 #[test]
-fn a_cluster_that_stops_in_order_is_not_drained() {
+fn a_possible_cluster_is_drained_only_by_its_own_annotation() {
     let parallel = json!({"spec": {"podManagementPolicy": "Parallel"}});
+    let group = annotated(namespace(), "Group", "shop");
 
-    for (member, port, expected) in [
-        (quorum(), "sql", 30),
-        (patched(quorum(), parallel), "sql", 90),
-        (quorum(), "metrics", 90),
-        (database("Retain"), "sql", 90),
+    // Without a grace period, the member stays up.
+    for (inherited, member, port, expected) in [
+        ("90", quorum(), "sql", None),
+        ("10", quorum(), "sql", Some(30)),
+        (
+            "90",
+            annotated(quorum(), "DrainSeconds", "0"),
+            "sql",
+            Some(30),
+        ),
+        (
+            "90",
+            annotated(quorum(), "DrainSeconds", "90"),
+            "sql",
+            Some(90),
+        ),
+        (
+            "90",
+            on_pods(quorum(), "DrainSeconds", "60"),
+            "sql",
+            Some(60),
+        ),
+        ("90", patched(quorum(), parallel), "sql", Some(90)),
+        ("90", quorum(), "metrics", Some(90)),
+        ("90", database("Retain"), "sql", Some(90)),
     ] {
-        let member = annotated(member, "SafeToStop", "true");
         let report = as_group(vec![
-            annotated(member, "DrainSeconds", "90"),
+            annotated(group.clone(), "DrainSeconds", inherited),
+            annotated(member, "SafeToStop", "true"),
             service("db", port),
             deployment("web", "serve"),
             service("web", "http"),
@@ -1309,7 +1330,11 @@ fn a_cluster_that_stops_in_order_is_not_drained() {
 
         let mut sleeps = report.groups[0].sleeps.iter();
         let db = sleeps.find(|member| member.object.ends_with("/db"));
-        assert_eq!(db.unwrap().grace_seconds, expected, "{port}");
+        assert_eq!(db.map(|db| db.grace_seconds), expected, "{port}");
+
+        let mut obstacles = report.groups[0].stays_up.iter();
+        let is_explained = obstacles.any(|obstacle| obstacle.reason.contains("DrainSeconds"));
+        assert_eq!(is_explained, expected.is_none());
     }
 }
 

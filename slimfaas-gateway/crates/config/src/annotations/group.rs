@@ -11,7 +11,6 @@ use super::{is_ours, proxies};
 use crate::text::{quoted, within_limit};
 
 pub(super) const FUNCTION: &str = "SlimFaas/Function";
-pub(super) const DRAIN_SECONDS: &str = "SlimFaas/DrainSeconds";
 pub(super) const SKIP_INITIAL_DELAY: &str = "SlimFaas/SkipInitialDelay";
 /// Annotation of a Namespace or a pod template, which names a group.
 pub const GROUP: &str = "SlimFaas/Group";
@@ -23,6 +22,8 @@ pub const RELAYED_CALLERS: &str = "SlimFaas/RelayedCallers";
 pub const OBSERVED: &str = "slimfaas.io/observed";
 /// Annotation that consents to every risk of stopping a workload.
 pub const SAFE_TO_STOP: &str = "SlimFaas/SafeToStop";
+/// Annotation that replaces the grace period of pods that stop for sleep.
+pub const DRAIN_SECONDS: &str = "SlimFaas/DrainSeconds";
 /// Annotation of a workload or a Namespace, which pauses scaling.
 pub const PAUSED: &str = "SlimFaas/Paused";
 

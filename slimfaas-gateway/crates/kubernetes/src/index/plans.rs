@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use slimfaas_config::annotations::DRAIN_SECONDS;
 use slimfaas_kube_objects::kinds::KindInfo;
 use slimfaas_kube_objects::workload::Workload;
 use slimfaas_model::function::FunctionId;
@@ -32,11 +33,13 @@ pub(super) fn plan_assuming(
     let pod_release_conflict = index.replicas(id).release_conflict();
     let pods = pods_when_awake(workload, &parsed.spec);
     let has_named_pods = KindInfo::of(workload.kind).has_stable_pods;
+    let parts = workload.function.as_ref()?;
     let traits = WorkloadTraits {
         name: &id.name,
-        pod: &workload.function.as_ref()?.pod,
+        pod: &parts.pod,
         can_surge: workload.can_surge,
         excludes_overlap: index.claims.excludes_overlap(workload),
+        has_own_drain_time: parts.annotations.contains_key(DRAIN_SECONDS),
         claim_risk: index.claims.risk(workload, &parsed.spec, pods),
         named_pods: if has_named_pods { pods } else { 0 },
         lifecycle: &workload.lifecycle,

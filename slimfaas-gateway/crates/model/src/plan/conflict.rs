@@ -146,8 +146,9 @@ pub enum Conflict {
     DrainWouldOverlap(u64),
     /// A drain deletes all pods at once, although a cluster may need its first pod to stop last.
     #[error(
-        "the pods keep their own grace period, since a drain would stop them all at once despite \
-         podManagementPolicy OrderedReady; set terminationGracePeriodSeconds: {0} instead"
+        "SlimFaas/DrainSeconds of its Namespace would stop all its pods at once, whereas a \
+         cluster may need its first pod to stop last; set that annotation on the workload, to \
+         \"0\" for a stop in order or to \"{0}\" for a drain"
     )]
     DrainWouldBreakOrder(u64),
     /// An operator would undo the scaling, or take it for a failure.
@@ -263,6 +264,7 @@ impl Conflict {
             | Self::ExclusiveClaim
             | Self::CalledByApiServer(_)
             | Self::BehindApiExtension(_)
+            | Self::DrainWouldBreakOrder(_)
             | Self::Operated(_)
             | Self::SharedName
             | Self::OversizedObject(_) => Some(PreventedStop::Any),

@@ -78,6 +78,8 @@ pub struct WorkloadTraits<'a> {
     pub can_surge: bool,
     /// No new pod may run while an old one terminates, because of `Recreate` or an exclusive claim.
     pub excludes_overlap: bool,
+    /// `SlimFaas/DrainSeconds` is on the workload or its pod template, not only on its Namespace.
+    pub has_own_drain_time: bool,
     /// The risk of a start by another client during a stop.
     pub claim_risk: ClaimRisk,
     /// Number of pods that have a name of their own in a headless Service.

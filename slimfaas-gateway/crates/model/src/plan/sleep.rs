@@ -114,6 +114,13 @@ pub(super) fn resolve(
         conflicts.push(harm);
         scale_to_zero = ScaleToZero::Harmful;
     }
+    // A worker can look like a cluster, and would lose its jobs without the drain.
+    if may_need_ordered_stop(input, workload)
+        && let Some(seconds) = longer_drain_seconds(input.spec, workload)
+    {
+        conflicts.push(Conflict::DrainWouldBreakOrder(seconds));
+        scale_to_zero = ScaleToZero::Harmful;
+    }
 
     let is_behind_mesh = input.replica_mesh.is_some() || traffic.has_subsets();
     let is_unwakeable = scale_to_zero == ScaleToZero::WhenForced && !has_minimum;
@@ -223,12 +230,20 @@ fn has_service(input: &PlanInput<'_>, workload: WorkloadTraits<'_>) -> bool {
 }
 
 /// Returns whether the pods may be a cluster that, like Galera, starts again only from the pod that
-/// has stopped last. Workers lack a claim or a Service, and need their drain more than an order.
+/// has stopped last. A drain time on the workload itself shows that its owner accepts a drain.
 fn may_need_ordered_stop(input: &PlanInput<'_>, workload: WorkloadTraits<'_>) -> bool {
     workload.lifecycle.stops_in_order
+        && !workload.has_own_drain_time
         && may_be_cluster(input.spec, workload)
         && workload.pod.has_claim
         && has_service(input, workload)
+}
+
+/// Returns `SlimFaas/DrainSeconds` if it exceeds the pods' own grace period.
+fn longer_drain_seconds(spec: &FunctionSpec, workload: WorkloadTraits<'_>) -> Option<u64> {
+    let own_period = workload.pod.grace_period.unwrap_or(DEFAULT_GRACE_PERIOD);
+    let longer = spec.drain_time.filter(|time| *time > own_period);
+    longer.map(|time| time.as_secs())
 }
 
 fn resolve_drain(
@@ -240,23 +255,20 @@ fn resolve_drain(
         return PodDrain::None;
     }
 
-    let own_period = workload.pod.grace_period.unwrap_or(DEFAULT_GRACE_PERIOD);
-    let declared = input.spec.drain_time;
-    let extension = declared.filter(|time| *time > own_period);
-    let extension_seconds = extension.map(|time| time.as_secs());
     if workload.excludes_overlap {
-        conflicts.extend(extension_seconds.map(Conflict::DrainWouldOverlap));
+        let seconds = longer_drain_seconds(input.spec, workload);
+        conflicts.extend(seconds.map(Conflict::DrainWouldOverlap));
         return PodDrain::None;
     }
     if may_need_ordered_stop(input, workload) {
-        conflicts.extend(extension_seconds.map(Conflict::DrainWouldBreakOrder));
         return PodDrain::None;
     }
 
+    let own_period = workload.pod.grace_period.unwrap_or(DEFAULT_GRACE_PERIOD);
     let may_fetch_jobs = input.spec.group.is_some() && !has_service(input, workload);
     // Draining deletes pods, and the gateways have that permission only together with Services.
     let can_drain = input.gateway.services != ServiceSupport::Disabled;
-    match declared {
+    match input.spec.drain_time {
         None if own_period == DEFAULT_GRACE_PERIOD && may_fetch_jobs && can_drain => {
             PodDrain::IfConnected(EXTENDED_GRACE_PERIOD)
         }
@@ -443,6 +455,7 @@ mod tests {
             pod: &PodTraits::default(),
             can_surge: true,
             excludes_overlap: false,
+            has_own_drain_time: false,
             claim_risk: ClaimRisk::None,
             pod_release_conflict: None,
             blocking_budget: None,

@@ -137,6 +137,11 @@ impl KubeOrchestrator {
             return Err(ScaleError::ReplicasChanged);
         }
 
+        if function.drain_time().is_some() && self.would_drain_miss_pod(&workload, scaling.to) {
+            let message = "a pod that would stay is not running, so the others cannot be drained";
+            return Err(ScaleError::Refused(message.to_owned()));
+        }
+
         self.record_sleep(function, &workload, scaling, forced)
             .await?;
         let drained_pods = match function.drain_time() {
@@ -243,6 +248,13 @@ impl KubeOrchestrator {
 
         let message = "new pods start faster than the API server deletes them";
         Err(ScaleError::Refused(message.to_owned()))
+    }
+
+    fn would_drain_miss_pod(&self, workload: &Workload, kept: u32) -> bool {
+        let index = self.index();
+        let owner = workload.as_owner();
+        let pods = index.pods.owned_by(&owner);
+        grace_period::would_miss_pod(pods, workload, kept)
     }
 
     fn plan_drain(

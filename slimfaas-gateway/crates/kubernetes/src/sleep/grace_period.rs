@@ -7,12 +7,14 @@
 //! must not get to work: a program can miss SIGTERM while it starts, take a job, and be killed. So
 //! every gateway aborts such a pod as soon as it appears, and a wake waits for the controllers.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use slimfaas_kube_objects::object::Uid;
 use slimfaas_kube_objects::pod::{PodFacts, Stage};
 use slimfaas_kube_objects::workload::Workload;
+use slimfaas_model::function::WorkloadKind;
 
 /// The shortest grace period with which the API server still waits for the kubelet.
 const GRACE_SECONDS_MIN: u32 = 1;
@@ -42,6 +44,24 @@ impl PodDeletion {
             grace_seconds,
         }
     }
+}
+
+/// Returns whether [`plan_drain`] would spare a pod that a StatefulSet removes, because one of the
+/// `kept` lowest ordinals is not running. Draining that pod instead could leave none that works.
+pub(crate) fn would_miss_pod<'a>(
+    pods: impl Iterator<Item = &'a PodFacts>,
+    workload: &Workload,
+    kept: u32,
+) -> bool {
+    if workload.kind != WorkloadKind::StatefulSet {
+        return false;
+    }
+
+    let kept_names: BTreeSet<Arc<str>> = workload.pod_names().take(kept as usize).collect();
+    let (staying, leaving): (Vec<&PodFacts>, Vec<&PodFacts>) = pods
+        .filter(|pod| pod.stage == Stage::Running)
+        .partition(|pod| kept_names.contains(&pod.name));
+    staying.len() < kept_names.len() && !leaving.is_empty()
 }
 
 /// Returns the deletions that must precede a scale-down to `kept` replicas.
@@ -137,6 +157,29 @@ mod tests {
             let names: Vec<_> = deletions.iter().map(|pod| &*pod.name).collect();
             assert_eq!(names.join(" "), expected);
         }
+    }
+
+    #[test]
+    fn a_drain_misses_a_pod_of_a_stateful_set_if_a_lower_one_is_not_running() {
+        let mut set = stopped(1, 1);
+        set.kind = WorkloadKind::StatefulSet;
+        set.replicas_requested = 2;
+        let first = pod("w-0", None);
+        let terminating = pod("w-0", Some(5));
+        let second = pod("w-1", None);
+
+        for (pods, kept, expected) in [
+            (vec![&first, &second], 1, false),
+            (vec![&terminating, &second], 1, true),
+            (vec![&second], 1, true),
+            (vec![&terminating, &second], 0, false),
+            (vec![&terminating], 1, false),
+        ] {
+            assert_eq!(would_miss_pod(pods.into_iter(), &set, kept), expected);
+        }
+
+        set.kind = WorkloadKind::Deployment;
+        assert!(!would_miss_pod([&second].into_iter(), &set, 1));
     }
 
     #[test]

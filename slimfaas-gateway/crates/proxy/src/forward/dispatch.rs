@@ -54,7 +54,12 @@ pub(crate) async fn forward<R: Offer>(
 ) -> Result<Forwarded<R::Response>, ForwardFailure<R>> {
     let core = &*connection.core;
     let gateway = &*core.gateway;
-    let mut function = Arc::clone(authorized.function());
+    // The endpoints behind a Service's port are not retired when their pods go. A call that has
+    // waited for its body or for a retry would connect to an address that another pod may have now.
+    let mut function = match connection.pod_client() {
+        Some(_) => reload(connection, authorized.function())?,
+        None => Arc::clone(authorized.function()),
+    };
     let mut failed_connects = 0;
     let mut cold_start = None;
     // The end of the request's first wait for a wake.

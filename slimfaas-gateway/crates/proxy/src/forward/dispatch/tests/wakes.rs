@@ -229,3 +229,36 @@ async fn the_port_of_a_service_is_known_as_closed_while_a_call_waits_for_it() {
     tokio::time::sleep(Duration::from_secs(3)).await;
     assert_eq!(closed_port(), None);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_delayed_call_by_a_service_is_not_sent_to_a_pod_that_is_gone() {
+    let registry = Registry::new("shop");
+    let (_trigger, drain) = drain::channel();
+    let mut connection = connect(gateway(&registry), drain).await;
+    let function = put_without_replica(&registry, false);
+    put_pods(&registry, member(), &[FROZEN], 1);
+    connection.service = connection.authorize_service(&ServiceTarget {
+        function: function.id.clone(),
+        pod_port: Some(3000),
+        pod: None,
+        role_service: None,
+        includes_unready_pods: false,
+    });
+    assert!(connection.service.is_some());
+    let function = reload(&connection, &function).unwrap();
+    let call = AuthorizedCall::public(&function, || unreachable!("no private paths")).unwrap();
+
+    put_pods(&registry, member(), &[REPLACEMENT], 1);
+
+    let received = Cell::new(0);
+    let request = Request {
+        frozen_pod: FrozenPod::Crashes,
+        received: &received,
+    };
+    let now = Tick::of(clock::now());
+    let mut placement = Placement::ANY;
+    let mut trace = None;
+    let result = forward(&connection, call, request, &mut placement, now, &mut trace).await;
+
+    assert!(result.is_ok_and(|forwarded| &*forwarded.slot.endpoint.pod == REPLACEMENT));
+}

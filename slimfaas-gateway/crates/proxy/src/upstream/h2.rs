@@ -138,3 +138,59 @@ pub(super) fn make_target_absolute(
     head.version = Version::HTTP_2;
     head.headers.remove(header::HOST);
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::time::Duration;
+
+    use slimfaas_model::spec::UpstreamProtocol;
+    use slimfaas_platform::net::upstream::UpstreamConnector;
+    use slimfaas_registry::view::{Address, BaseUrl};
+    use tokio::task::LocalSet;
+
+    use super::*;
+    use crate::client::admission::Admission;
+    use crate::upstream::pool::PoolLimits;
+
+    fn endpoint(port: u16) -> Endpoint {
+        let url = BaseUrl::http(Address::Socket(([10, 0, 0, 1], port).into()));
+        Endpoint::new(&Arc::from("orders-0"), url, UpstreamProtocol::H2c)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_pool_keeps_few_idle_connections_and_all_busy_ones() {
+        let tasks = LocalSet::new();
+        let _entered = tasks.enter();
+        let limits = PoolLimits {
+            idle: 2,
+            idle_total: 2,
+            idle_timeout: Duration::from_secs(1),
+            connect_timeout: Duration::from_secs(1),
+            header_bytes: 16 << 10,
+        };
+        let connector = Arc::new(UpstreamConnector::new(false));
+        let pool = Pool::new(limits, connector, Admission::new(100, false));
+
+        let (stream, _server) = tokio::io::duplex(4096);
+        let handshake = http2::handshake::<_, _, RequestBody>(LocalExecutor, TokioIo::new(stream));
+        let (sender, _driver) = Box::pin(handshake).await.unwrap();
+
+        let endpoints = [1, 2, 3, 4, 5, 6].map(endpoint);
+        let mut requests = Vec::new();
+        for (index, endpoint) in endpoints.iter().enumerate() {
+            let connection = H2Connection {
+                sender: sender.clone(),
+                handles: Rc::default(),
+            };
+            if index == 3 {
+                requests.push(connection.clone());
+            }
+            pool.put_shared(endpoint, connection);
+        }
+
+        let kept = endpoints.map(|endpoint| pool.share(endpoint.id).is_some());
+        assert_eq!(kept, [true, true, false, true, false, true]);
+        drop(requests);
+    }
+}

@@ -23,6 +23,11 @@ impl H2Connection {
         self.sender.is_closed()
     }
 
+    /// Returns whether only the pool has a handle.
+    pub(super) fn is_idle(&self) -> bool {
+        Rc::strong_count(&self.handles) == 1
+    }
+
     /// Returns whether the pool may give this connection to another request.
     pub(super) fn has_room(&self) -> bool {
         Rc::strong_count(&self.handles) <= STREAMS_MAX as usize

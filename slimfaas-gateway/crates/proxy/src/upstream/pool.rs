@@ -20,7 +20,7 @@ use crate::client::admission::{Admission, SMALL_HEAD_BYTES};
 pub(crate) struct PoolLimits {
     /// Idle HTTP/1.1 connections per endpoint.
     pub(crate) idle: usize,
-    /// Idle HTTP/1.1 connections in all.
+    /// Idle connections in all, for each version of HTTP.
     pub(crate) idle_total: usize,
     pub(crate) idle_timeout: Duration,
     pub(crate) connect_timeout: Duration,
@@ -203,6 +203,7 @@ impl Pool {
         if self.share(endpoint.id).is_some() {
             return;
         }
+        self.close_surplus_shared();
 
         let shared = SharedConnection {
             connection,
@@ -215,6 +216,22 @@ impl Pool {
             .or_default()
             .push(shared);
         self.start_sweeping();
+    }
+
+    /// Closes the idle HTTP/2 connections beyond the limit, which no budget of a request covers.
+    /// Those of the oldest endpoints stay, since a tenant can have any number of new ones.
+    fn close_surplus_shared(&self) {
+        let mut idle = 0;
+        self.h2.borrow_mut().retain(|_, kept| {
+            kept.retain(|shared| {
+                if !shared.connection.is_idle() {
+                    return true;
+                }
+                idle += 1;
+                idle <= self.limits.idle_total
+            });
+            !kept.is_empty()
+        });
     }
 
     /// Makes the next request open a new HTTP/2 connection: the function may have disappeared,

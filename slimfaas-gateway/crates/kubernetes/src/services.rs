@@ -49,7 +49,7 @@ use slimfaas_registry::view::Function;
 
 use self::decide::{PodSummary, SliceWrite, SwitchFacts, SwitchedFunction};
 use self::own_nodes::OwnNodes;
-use self::ports::PortPool;
+use self::ports::{PortPool, ReleasedPorts};
 use self::way_back::{TrialDemand, TrialSubject};
 use crate::index::Index;
 use crate::index::addresses::FunctionAddresses;
@@ -124,6 +124,8 @@ struct SwitchWorker {
     functions: BTreeMap<FunctionId, SwitchedFunction>,
     /// The function of each slice.
     owners: BTreeMap<Uid, FunctionId>,
+    /// Every gateway follows these, since it may become the leader.
+    released_ports: ReleasedPorts,
     gateways: GatewayEndpoints,
     /// Functions to check in the next pass.
     due: BTreeSet<FunctionId>,
@@ -210,6 +212,7 @@ impl SwitchWorker {
             kube,
             functions: BTreeMap::new(),
             owners: BTreeMap::new(),
+            released_ports: ReleasedPorts::default(),
             gateways: GatewayEndpoints::default(),
             due: BTreeSet::new(),
             switching: BTreeSet::new(),
@@ -298,7 +301,7 @@ impl SwitchWorker {
             .flat_map(|(_, state)| state.slices.values())
     }
 
-    fn publish_ports(&self) {
+    fn publish_ports(&mut self) {
         let Some(range) = &self.kube.options.service_ports else {
             return;
         };
@@ -311,8 +314,12 @@ impl SwitchWorker {
         let slices = self.served_slices(&index);
 
         let registry = &self.kube.registry;
-        let mut ports = slice::port_owners(slices, &registry.service_ports().borrow());
+        let former = registry.service_ports();
+        let mut ports = slice::port_owners(slices, &former.borrow());
         ports.retain(|port, _| range.contains(port));
+
+        self.released_ports
+            .record(&former.borrow(), &ports, clock::now());
         registry.set_service_ports(ports);
     }
 
@@ -688,6 +695,8 @@ impl SwitchWorker {
             range: self.kube.options.service_ports.clone()?,
             recorded: &recorded.borrow(),
             others: &self.functions,
+            released: &self.released_ports,
+            now: facts.now,
             has_several_namespaces: self.kube.namespaces.is_cluster_wide(),
         };
         state.ports = pool.assign(id, state, &targets);

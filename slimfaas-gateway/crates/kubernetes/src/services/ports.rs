@@ -2,14 +2,51 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
+use std::time::Duration;
 
 use slimfaas_kube_objects::services::slice::ServiceSlice;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::hash::stable_hash;
 use slimfaas_model::service::ServiceTarget;
 use slimfaas_model::share::{Headroom, Share};
+use slimfaas_platform::clock::Instant;
 
 use super::decide::SwitchedFunction;
+
+/// Time for which a released port stays with its function. A slow kube-proxy still sends that
+/// function's connections to the port, and a gateway with a slow watch still relays them to it.
+const RESERVATION: Duration = Duration::from_secs(60);
+
+/// The last function of each port that the gateways have closed, and the time of that.
+#[derive(Default)]
+pub(super) struct ReleasedPorts(BTreeMap<u16, (FunctionId, Instant)>);
+
+impl ReleasedPorts {
+    /// Notes the ports that only `former` has.
+    pub(super) fn record(
+        &mut self,
+        former: &BTreeMap<u16, ServiceTarget>,
+        current: &BTreeMap<u16, ServiceTarget>,
+        now: Instant,
+    ) {
+        for (port, target) in former {
+            if !current.contains_key(port) {
+                self.0.insert(*port, (target.function.clone(), now));
+            }
+        }
+    }
+
+    /// Returns the ports that `id` must not get yet, each with its last function.
+    fn reserved_for_others(&self, id: &FunctionId, now: Instant) -> BTreeMap<u16, &FunctionId> {
+        let mut reserved = BTreeMap::new();
+        for (port, (owner, released_at)) in &self.0 {
+            if owner != id && now < *released_at + RESERVATION {
+                reserved.insert(*port, owner);
+            }
+        }
+        reserved
+    }
+}
 
 /// The ports of the gateways, as one function finds them.
 pub(super) struct PortPool<'a> {
@@ -18,6 +55,8 @@ pub(super) struct PortPool<'a> {
     pub(super) recorded: &'a BTreeMap<u16, ServiceTarget>,
     /// All other functions with Services.
     pub(super) others: &'a BTreeMap<FunctionId, SwitchedFunction>,
+    pub(super) released: &'a ReleasedPorts,
+    pub(super) now: Instant,
     pub(super) has_several_namespaces: bool,
 }
 
@@ -61,9 +100,9 @@ impl PortPool<'_> {
     }
 
     /// Returns `count` ports, or none. The search starts at the hash of the function's id, so that
-    /// a port which a slow proxy still uses is rarely given to another function.
+    /// a gateway that has missed a release rarely gives that port to another function.
     fn free_ports(&self, id: &FunctionId, own: &SwitchedFunction, count: usize) -> Vec<u16> {
-        let mut taken = BTreeMap::new();
+        let mut taken = self.released.reserved_for_others(id, self.now);
         for (owner, state) in self.others.iter().chain([(id, own)]) {
             let ports = written_ports(state).chain(state.ports.values().copied());
             taken.extend(ports.map(|port| (port, owner)));
@@ -101,6 +140,8 @@ fn written_ports(state: &SwitchedFunction) -> impl Iterator<Item = u16> {
 
 #[cfg(test)]
 mod tests {
+    use slimfaas_platform::clock;
+
     use super::*;
 
     fn target(function: &FunctionId, pod_port: u16) -> ServiceTarget {
@@ -132,6 +173,8 @@ mod tests {
             range: 10..=13,
             recorded: &recorded,
             others: &others,
+            released: &ReleasedPorts::default(),
+            now: clock::now(),
             has_several_namespaces: true,
         };
 
@@ -156,6 +199,39 @@ mod tests {
         let taken = [("a", 10), ("b", 11), ("c", 13), ("d", 12)];
         assert_eq!(assign(1, None, &taken[..3]), [12]);
         assert!(assign(1, None, &taken).is_empty());
+    }
+
+    #[test]
+    fn a_released_port_stays_with_its_function_for_a_while() {
+        let orders = FunctionId::new("shop", "orders");
+        let sibling = FunctionId::new("shop", "billing");
+        let thief = FunctionId::new("rival", "thief");
+
+        let released_at = clock::now();
+        let former = BTreeMap::from([(10, target(&orders, 80)), (11, target(&orders, 81))]);
+        let mut released = ReleasedPorts::default();
+        released.record(&former, &BTreeMap::new(), released_at);
+
+        for (id, range, elapsed, expected) in [
+            (&thief, 10..=11, RESERVATION / 2, 0),
+            (&thief, 10..=11, RESERVATION, 1),
+            (&orders, 10..=11, Duration::ZERO, 1),
+            // The reserved ports count towards the share of their namespace.
+            (&thief, 10..=13, Duration::ZERO, 1),
+            (&sibling, 10..=13, Duration::ZERO, 0),
+        ] {
+            let pool = PortPool {
+                range,
+                recorded: &BTreeMap::new(),
+                others: &BTreeMap::new(),
+                released: &released,
+                now: released_at + elapsed,
+                has_several_namespaces: true,
+            };
+            let targets = BTreeSet::from([target(id, 80)]);
+            let ports = pool.assign(id, &SwitchedFunction::default(), &targets);
+            assert_eq!(ports.len(), expected, "{id} after {elapsed:?}");
+        }
     }
 
     #[test]

@@ -96,6 +96,9 @@ pub(crate) async fn forward<R: Offer>(
             function = reload(connection, &function)?;
             continue;
         };
+        if slot.was_queued && !is_behind_service(connection, &function, &slot)? {
+            return Err(ForwardFailure::Unsent(request));
+        }
 
         // The call may have waited for a wake, a slot or a retry.
         if let Some(current) = with_other_rules(connection, &authorized)? {
@@ -158,6 +161,26 @@ pub(crate) async fn forward<R: Offer>(
         }
         function = reload(connection, &function)?;
     }
+}
+
+/// Returns whether the caller's Service, if any, still leads to the pod and the port of a slot. A
+/// queued call may get any of the function's own endpoints, or keep one whose pod has gone.
+///
+/// Such calls are rare, since a limit on synchronous calls takes the gateways out of the Service.
+fn is_behind_service(
+    connection: &Connection,
+    function: &Function,
+    slot: &Slot,
+) -> Result<bool, Rejection> {
+    if connection.pod_client().is_none() {
+        return Ok(true);
+    }
+
+    let taken = slot.endpoint.direct();
+    let current = reload(connection, function)?;
+    Ok(current.endpoints.iter().any(|endpoint| {
+        endpoint.pod == taken.pod && endpoint.direct().url.address == taken.url.address
+    }))
 }
 
 /// Returns the current state of a call's function, if its rules have changed since the call was

@@ -223,7 +223,10 @@ async fn wait_at(
 
     loop {
         match queue_for_endpoint(registry, &function, target, kind).await? {
-            QueueOutcome::Acquired(slot) => return Ok(Some(slot)),
+            QueueOutcome::Acquired(mut slot) => {
+                slot.was_queued = true;
+                return Ok(Some(slot));
+            }
             QueueOutcome::EndpointGone => return Ok(None),
             QueueOutcome::Retry => {}
         }

@@ -3,6 +3,7 @@
 use slimfaas_model::scaling::operator::OperatedState;
 use slimfaas_model::scaling::workload::WorkloadState;
 use slimfaas_model::service::{FunctionServices, ServiceState, ServiceStatus, ServiceTarget};
+use slimfaas_model::spec::ConcurrencyLimits;
 
 use super::*;
 
@@ -261,4 +262,52 @@ async fn a_delayed_call_by_a_service_is_not_sent_to_a_pod_that_is_gone() {
     let result = forward(&connection, call, request, &mut placement, now, &mut trace).await;
 
     assert!(result.is_ok_and(|forwarded| &*forwarded.slot.endpoint.pod == REPLACEMENT));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_by_a_service_that_waits_for_a_slot_reaches_no_other_port() {
+    for (pod_port, expected) in [(80, 1), (3000, 0)] {
+        let registry = Registry::new("shop");
+        let (_trigger, drain) = drain::channel();
+        let mut connection = connect(gateway(&registry), drain).await;
+
+        // Without a lease on permits, the call waits until the limit is removed.
+        registry.permits.lease_until(Tick(0));
+        let limited = FunctionSpec {
+            concurrency: ConcurrencyLimits {
+                per_function: Some(1),
+                per_pod: None,
+                includes_synchronous: true,
+            },
+            ..FunctionSpec::default()
+        };
+        let function = put_pods(&registry, limited, &["a"], 1);
+        connection.service = connection.authorize_service(&ServiceTarget {
+            function: function.id.clone(),
+            pod_port: Some(pod_port),
+            pod: None,
+            role_service: None,
+            includes_unready_pods: false,
+        });
+        assert!(connection.service.is_some());
+
+        let call = AuthorizedCall::public(&function, || unreachable!("no private paths")).unwrap();
+        let received = Cell::new(0);
+        let request = Request {
+            frozen_pod: FrozenPod::Unreachable,
+            received: &received,
+        };
+        let now = Tick::of(clock::now());
+        let mut placement = Placement::ANY;
+        let mut trace = None;
+        let calling = forward(&connection, call, request, &mut placement, now, &mut trace);
+        let removing_limit = async {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            put_function(&registry, "a");
+        };
+        let (result, ()) = futures::future::join(calling, removing_limit).await;
+
+        assert_eq!(received.get(), expected, "port {pod_port}");
+        assert_eq!(result.is_ok(), expected == 1, "port {pod_port}");
+    }
 }

@@ -122,8 +122,14 @@ impl ServiceAuthorization {
 }
 
 /// Returns whether a Service leads to another port of the pods than the gateway's routes do.
-pub(crate) fn is_further_port(target: &ServiceTarget, function: &Function) -> bool {
+fn is_further_port(target: &ServiceTarget, function: &Function) -> bool {
     target.pod_port.is_some() && target.pod_port != function.plan.port
+}
+
+/// Returns whether a Service leads to the same pods and the same port as the gateway's routes do.
+pub(crate) fn leads_to_all_endpoints(target: &ServiceTarget, function: &Function) -> bool {
+    let selects_pods = target.pod.is_some() || target.role_service.is_some();
+    !selects_pods && !is_further_port(target, function)
 }
 
 pub(super) fn decide_access(

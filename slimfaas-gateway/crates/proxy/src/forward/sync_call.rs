@@ -23,7 +23,7 @@ use super::web::mount::Mount;
 use super::web::no_wake::{self, PassiveReason};
 use super::web::{self, waiting_page, wake_button};
 use crate::authorize::call::AuthorizedCall;
-use crate::authorize::service::is_further_port;
+use crate::authorize::service::leads_to_all_endpoints;
 use crate::client::request_body::{BodyLimits, ClientBody, RequestBody};
 use crate::context::connection::Connection;
 use crate::context::gateway::Gateway;
@@ -249,16 +249,15 @@ impl SyncCall {
         }
     }
 
-    /// Extracts the session, unless a Service leads to one pod or to a further port.
+    /// Extracts the session, unless the caller's Service restricts the choice of an endpoint.
     fn session(&self, connection: &Connection, headers: &mut HeaderMap) -> Option<Session> {
         let function = self.authorized.function();
         let session = Session::extract(function, headers)?;
 
-        if let Some(client) = connection.pod_client() {
-            let target = client.authorization.target();
-            if target.pod.is_some() || is_further_port(target, function) {
-                return None;
-            }
+        if let Some(client) = connection.pod_client()
+            && !leads_to_all_endpoints(client.authorization.target(), function)
+        {
+            return None;
         }
         Some(session)
     }

@@ -6,6 +6,7 @@ use slimfaas_model::service::{FunctionServices, ServiceState, ServiceStatus, Ser
 use slimfaas_model::spec::ConcurrencyLimits;
 
 use super::*;
+use crate::authorize::service::leads_to_all_endpoints;
 
 /// A safe request to a proxy that answers 503 until it has noticed its backend.
 #[derive(Clone, Copy)]
@@ -309,5 +310,27 @@ async fn a_call_by_a_service_that_waits_for_a_slot_reaches_no_other_port() {
 
         assert_eq!(received.get(), expected, "port {pod_port}");
         assert_eq!(result.is_ok(), expected == 1, "port {pod_port}");
+    }
+}
+
+#[test]
+fn a_service_for_a_port_a_pod_or_a_role_does_not_lead_to_all_endpoints() {
+    let mut function = Function::clone(&put_function(&Registry::new("shop"), "db-0"));
+    Arc::make_mut(&mut function.plan).port = Some(80);
+
+    for (pod_port, pod, role_service, expected) in [
+        (80, None, None, true),
+        (3000, None, None, false),
+        (80, Some("db-0"), None, false),
+        (80, None, Some("db-rw"), false),
+    ] {
+        let target = ServiceTarget {
+            function: function.id.clone(),
+            pod_port: Some(pod_port),
+            pod: pod.map(Arc::from),
+            role_service: role_service.map(Arc::from),
+            includes_unready_pods: false,
+        };
+        assert_eq!(leads_to_all_endpoints(&target, &function), expected);
     }
 }

@@ -173,6 +173,28 @@ fn does_not_retry_a_request_whose_response_has_begun() -> Result<()> {
     Ok(())
 }
 
+/// By then, another pod may have the address.
+#[test]
+fn does_not_retry_a_request_whose_connection_closes_after_the_connect_timeout() -> Result<()> {
+    let backend = Backend::start(|request| {
+        if request.target() == "/first" {
+            return ok("");
+        }
+        std::thread::sleep(Duration::from_secs(3));
+        Reply::Close(Vec::new())
+    })?;
+    let gateway = Fixed::at(backend.address)
+        .set("SlimFaas__TrafficThreads", 1)
+        .set("SlimFaas__Limits__ConnectTimeoutSeconds", 2)
+        .set("SlimFaas__Limits__IdleUpstreamTimeoutSeconds", 3600)
+        .start()?;
+    gateway.get("/function/f/first")?;
+
+    assert_eq!(gateway.get("/function/f/second")?.status, 503);
+    assert_eq!(backend.requests().len(), 2);
+    Ok(())
+}
+
 #[test]
 fn retries_on_a_new_connection() -> Result<()> {
     const KEPT: usize = 3;

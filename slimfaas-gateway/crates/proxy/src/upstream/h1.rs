@@ -5,6 +5,7 @@ use std::rc::Rc;
 
 use http::{HeaderMap, HeaderValue, Method, Request, Response, Version, header, request, response};
 use hyper::body::Body as _;
+use slimfaas_platform::clock;
 use slimfaas_registry::view::Endpoint;
 
 use super::h1_connection::H1Connection;
@@ -60,6 +61,9 @@ fn may_ignore_body(endpoint: &Endpoint, method: &Method) -> bool {
 /// The server may have closed a pooled connection. A request that hyper has not begun to send then
 /// moves to the next one. Any other is resent on a new connection, if it is idempotent (RFC 9110
 /// §9.2.2), has no body, and has got no byte of a response. A failure on a new connection is final.
+///
+/// So is a failure after the connect timeout: the pod may have vanished meanwhile, and the reset may
+/// come from the next owner of its address.
 pub(super) async fn send(
     pool: &Rc<Pool>,
     endpoint: &Endpoint,
@@ -67,6 +71,7 @@ pub(super) async fn send(
     body: &mut RequestBody,
 ) -> Result<(Response<()>, FunctionBody), ForwardFailure> {
     let is_repeatable = head.method.is_idempotent() && body.is_end_stream();
+    let started = clock::now();
     let mut may_have_been_received = false;
 
     loop {
@@ -117,7 +122,10 @@ pub(super) async fn send(
             if !is_reused {
                 break;
             }
-        } else if may_resend && !connection.has_response_begun() {
+        } else if may_resend
+            && !connection.has_response_begun()
+            && started.elapsed() < pool.connect_timeout()
+        {
             may_have_been_received = true;
         } else {
             return Err(failure_of(error.error(), &mut note));

@@ -114,6 +114,10 @@ impl Pool {
         })
     }
 
+    pub(super) fn connect_timeout(&self) -> Duration {
+        self.limits.connect_timeout
+    }
+
     /// Opens an HTTP/1.1 connection. Returns `None` if that fails.
     pub(super) async fn open_h1(&self, endpoint: &Endpoint) -> Option<H1Connection> {
         let stream = self.connect(endpoint).await.ok()?;

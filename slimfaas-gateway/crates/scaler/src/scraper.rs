@@ -274,7 +274,7 @@ impl Scraper {
     ) {
         memory.lock().set_limit(share.sample_bytes);
         let targets = self.targets(function, scale, &mut memory.lock());
-        self.scrape_all(targets, memory, share).await;
+        self.scrape_all(function, targets, memory, share).await;
 
         let now = Tick::of(clock::now());
         let mut work_left = share.work;
@@ -324,6 +324,7 @@ impl Scraper {
     /// Scrapes the targets of one function within its share.
     async fn scrape_all(
         &self,
+        function: &Function,
         targets: Vec<ScrapeTarget<'_>>,
         memory: &Mutex<TriggerMemory>,
         share: TriggerShare<'_>,
@@ -340,11 +341,33 @@ impl Scraper {
             running.push(async move {
                 // The wait for the permit does not count towards `timeout`.
                 let _permit = share.namespace_requests.acquire().await;
+                if !self.is_current(function, &target) {
+                    return;
+                }
+
                 let bytes_max = share.sample_bytes / concurrency;
                 self.scrape(target, memory, bytes_max, timeout).await;
             });
         }
         while running.next().await.is_some() {}
+    }
+
+    /// Returns whether a target still belongs to its function. Slow scrapes can make a round last for
+    /// minutes, after which another tenant's pod may have the address.
+    fn is_current(&self, function: &Function, target: &ScrapeTarget<'_>) -> bool {
+        let Some(name) = target.origin.pod() else {
+            return true;
+        };
+        let view = self.registry.view();
+        let Some(current) = view.function(&function.id) else {
+            return false;
+        };
+
+        let mut ready_pods = current.pods.iter().filter(|pod| pod.is_ready());
+        ready_pods
+            .find(|pod| &*pod.name == name)
+            .and_then(|pod| pod_target(pod, &function.spec.metrics))
+            .is_some_and(|listed| listed.url == target.url)
     }
 
     /// Scrapes one target with at most `bytes_max` of memory, and records the result at once.
@@ -425,4 +448,79 @@ fn pod_url(url: &BaseUrl, metrics: &PodMetrics) -> Option<Uri> {
         .path_and_query(&*metrics.path)
         .build()
         .ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+
+    use slimfaas_config::annotations;
+    use slimfaas_model::function::WorkloadKind;
+    use slimfaas_registry::FunctionReport;
+    use slimfaas_registry::pod::PodState;
+
+    use super::*;
+
+    /// Publishes a function whose trigger reads the metrics of `pods`.
+    fn put_function(registry: &Registry, pods: Vec<Pod>) -> Arc<Function> {
+        let scale = r#"{"Triggers":[{"MetricName":"rps","Query":"sum(rps)","Threshold":10}]}"#;
+        let given = [("SlimFaas/Function", "true"), ("SlimFaas/Scale", scale)];
+        let given = given.map(|(key, value)| (key.to_owned(), value.to_owned()));
+        let (mut spec, _problems) = annotations::parse(&given.into_iter().collect());
+        spec.metrics.is_on = true;
+
+        let id = FunctionId::new("shop", "cart");
+        registry.put(FunctionReport {
+            id: id.clone(),
+            kind: WorkloadKind::Deployment,
+            created: 0,
+            spec: Arc::new(spec),
+            problems: Arc::default(),
+            image: None,
+            replicas_requested: 1,
+            autoscaler: None,
+            workload: Default::default(),
+            pods,
+        });
+        Arc::clone(registry.view().function(&id).unwrap())
+    }
+
+    #[tokio::test]
+    async fn a_pod_that_has_left_during_a_round_is_not_scraped() {
+        let next_owner = TcpListener::bind("127.0.0.1:0").unwrap();
+        next_owner.set_nonblocking(true).unwrap();
+        let address = Address::Socket(next_owner.local_addr().unwrap());
+        let pod = Pod {
+            name: "cart-0".into(),
+            url: Some(BaseUrl::http(address)),
+            direct_url: None,
+            instance: Default::default(),
+            state: PodState::Ready,
+            message: None,
+        };
+        let registry = Registry::new("shop");
+        let function = put_function(&registry, vec![pod]);
+
+        let interval = Duration::from_secs(5);
+        let options = ScraperOptions {
+            namespace: "shop".into(),
+            interval,
+            sample_bytes: 1 << 20,
+            allows_loopback: true,
+        };
+        let wake = WakeHandle::default();
+        let scraper = Scraper::new(Arc::clone(&registry), Leadership::sole(), wake, options);
+        let scale = function.spec.scale.as_ref().unwrap();
+        let mut memory = TriggerMemory::new(&function.id, scale, interval);
+        let targets = scraper.targets(&function, scale, &mut memory);
+        assert!(scraper.is_current(&function, &targets[0]));
+
+        put_function(&registry, Vec::new());
+        let member = scraper.budget.join(&function.id.namespace);
+        let share = scraper.budget.share(&member);
+        let memory = Mutex::new(memory);
+        Box::pin(scraper.scrape_all(&function, targets, &memory, share)).await;
+
+        assert!(next_owner.accept().is_err());
+    }
 }

@@ -13,9 +13,10 @@ use slimfaas_model::id::RunId;
 use slimfaas_model::job::{JobSpec, RunSpec, RunState, ScheduleRequest};
 use slimfaas_model::spec::Dependency;
 use slimfaas_orchestrator::jobs::{
-    DiscoveredJobs, JobDefinition, JobError, JobRunner, RunName, RunToStart, UnsupportedRun,
+    DiscoveredJobs, JobDefinition, JobError, JobRunner, RunToStart, UnsupportedRun,
 };
 use slimfaas_orchestrator::logs::LogStream;
+use slimfaas_orchestrator::run_name::RunName;
 use slimfaas_orchestrator::seen_runs::{SeenRun, SeenRuns};
 use slimfaas_orchestrator::{Orchestrator, OrchestratorFuture, ScaleError, Scaling};
 use slimfaas_registry::listing::Listing;

@@ -6,6 +6,7 @@ pub mod jobs;
 pub mod logs;
 pub mod pacer;
 pub mod probe;
+pub mod run_name;
 mod scaling;
 pub mod seen_runs;
 

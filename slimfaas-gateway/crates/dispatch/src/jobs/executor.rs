@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use slimfaas_model::id::RunId;
 use slimfaas_model::job::RunSpec;
-use slimfaas_orchestrator::jobs::{JobError, RunName, RunToStart};
+use slimfaas_orchestrator::jobs::{JobError, RunToStart};
+use slimfaas_orchestrator::run_name::RunName;
 use slimfaas_orchestrator::seen_runs::SeenRun;
 use slimfaas_platform::clock;
 use slimfaas_store::state::jobs::command::{JobCommand, NewRun, RunEnd};

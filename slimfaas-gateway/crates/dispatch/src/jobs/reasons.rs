@@ -6,7 +6,7 @@ use slimfaas_model::failure::FailureSeverity;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RunId;
 use slimfaas_model::spec::Dependency;
-use slimfaas_orchestrator::jobs::RunName;
+use slimfaas_orchestrator::run_name::RunName;
 use slimfaas_orchestrator::seen_runs::{SeenRun, SeenRuns};
 use slimfaas_registry::decision::{Decision, RequestHold};
 use slimfaas_store::state::jobs::plan::{JobsView, RunPhase};

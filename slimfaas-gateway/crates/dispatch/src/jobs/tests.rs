@@ -15,9 +15,10 @@ use slimfaas_model::id::RunId;
 use slimfaas_model::job::{RunSpec, ScheduleRequest};
 use slimfaas_orchestrator::OrchestratorFuture;
 use slimfaas_orchestrator::jobs::{
-    DiscoveredJobs, JobError, JobRunner, RunName, RunToStart, UnsupportedRun,
+    DiscoveredJobs, JobError, JobRunner, RunToStart, UnsupportedRun,
 };
 use slimfaas_orchestrator::logs::{self, LogError, LogStream};
+use slimfaas_orchestrator::run_name::RunName;
 use slimfaas_orchestrator::seen_runs::SeenRuns;
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_platform::drain;

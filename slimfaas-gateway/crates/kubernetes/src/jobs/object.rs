@@ -405,7 +405,7 @@ mod tests {
     use slimfaas_kube_objects::fixtures::decoded;
     use slimfaas_model::id::RunId;
     use slimfaas_model::job::RunSpec;
-    use slimfaas_orchestrator::jobs::RunName;
+    use slimfaas_orchestrator::run_name::RunName;
 
     use super::super::seen::ObservedRun;
     use super::*;

@@ -7,7 +7,7 @@ use slimfaas_kube_objects::pod::{PodFacts, Stage};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RunId;
 use slimfaas_model::job::{RunState, millis_of_ticks};
-use slimfaas_orchestrator::jobs::RunName;
+use slimfaas_orchestrator::run_name::RunName;
 use slimfaas_orchestrator::seen_runs::SeenRun;
 
 use super::object;

@@ -16,9 +16,10 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::job::RunSpec;
 use slimfaas_orchestrator::OrchestratorFuture;
 use slimfaas_orchestrator::jobs::{
-    DiscoveredJobs, JobError, JobRunner, RunName, RunToStart, UnsupportedRun,
+    DiscoveredJobs, JobError, JobRunner, RunToStart, UnsupportedRun,
 };
 use slimfaas_orchestrator::logs::LogStream;
+use slimfaas_orchestrator::run_name::RunName;
 use slimfaas_orchestrator::seen_runs::SeenRuns;
 use slimfaas_platform::{clock, drain};
 use tokio::sync::watch;

@@ -9,9 +9,10 @@ use kube::{Api, ResourceExt};
 use slimfaas_kube_objects::client::{BAD_REQUEST, NOT_FOUND, with_timeout};
 use slimfaas_kube_objects::collection::ApiExt as _;
 use slimfaas_model::function::FunctionId;
-use slimfaas_orchestrator::jobs::{JobError, RunName};
+use slimfaas_orchestrator::jobs::JobError;
 use slimfaas_orchestrator::logs;
 use slimfaas_orchestrator::logs::{LogError, LogInterrupted, LogStream, ReplicaLog};
+use slimfaas_orchestrator::run_name::RunName;
 
 use crate::consent::NamespaceConsent;
 use crate::jobs::object;

@@ -14,9 +14,10 @@ use slimfaas_model::job::{RunSpec, RunState};
 use slimfaas_model::time::backoff::Backoff;
 use slimfaas_orchestrator::OrchestratorFuture;
 use slimfaas_orchestrator::jobs::{
-    DiscoveredJobs, JobError, JobRunner, RunName, RunToStart, UnsupportedRun,
+    DiscoveredJobs, JobError, JobRunner, RunToStart, UnsupportedRun,
 };
 use slimfaas_orchestrator::logs::LogStream;
+use slimfaas_orchestrator::run_name::RunName;
 use slimfaas_orchestrator::seen_runs::SeenRuns;
 use slimfaas_platform::clock;
 use tokio::sync::watch;

@@ -29,7 +29,7 @@ use self::steps::Steps;
 
 #[derive(Args)]
 pub(crate) struct TestOptions {
-    /// Run every part; takes about three hours on two cores, as root, after `cargo xtask tools`
+    /// Run every part; takes over three hours on two cores, as root, after `cargo xtask tools`
     #[arg(long, conflicts_with_all = ["suites", "soak", "parts"])]
     all: bool,
     /// Run these parts of `--all`

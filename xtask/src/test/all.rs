@@ -1,4 +1,4 @@
-//! `cargo xtask test --all`: every test that is not left to `--soak`, in parts of under an hour.
+//! `cargo xtask test --all`: every test that is not left to `--soak`, in independent parts.
 
 use std::process::Command;
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::Write as _;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
@@ -217,11 +217,12 @@ fn up(files: ManifestFiles, serving: &ServingArguments) -> Result<(), CliFailure
     let (manifest, warnings) = files.load(&variables)?;
     let config = configure(&manifest, warnings, serving)?;
 
+    let listen = config.listen.address;
     let reload = ManifestReload {
         files: files.file,
         env_files: files.env_file,
         env: variables,
-        applied: Box::new(|changed| announce(&function_table(changed))),
+        applied: Box::new(move |changed| announce(&function_table(changed, listen))),
     };
     let settings = "cluster.entrypointPort and cluster.nodeHttpPortBase";
     serve(&manifest, Some(reload), &config, serving)
@@ -332,7 +333,8 @@ fn serve(
             dashboard: app.dashboard_link(),
         };
         endpoint_locks = record_endpoint(&endpoint, &manifest.state.directory);
-        announce(&banner(&function_table(manifest), &endpoint));
+        let functions = function_table(manifest, config.listen.address);
+        announce(&banner(&functions, &endpoint));
     })
 }
 
@@ -417,16 +419,53 @@ fn announce(text: &str) {
     let _ = print(text);
 }
 
-/// Returns a table of the manifest's functions and their URLs.
-fn function_table(manifest: &Manifest) -> String {
+/// Returns a table of the manifest's functions and their URLs. A function's own host is a name below
+/// `localhost`, so it has none if the gateway listens only on another address.
+fn function_table(manifest: &Manifest, listen: IpAddr) -> String {
     let port = manifest.node_http_port;
+    let is_on_localhost =
+        listen.is_unspecified() || listen == Ipv4Addr::LOCALHOST || listen == Ipv6Addr::LOCALHOST;
+    let authority = if is_on_localhost {
+        format!("localhost:{port}")
+    } else {
+        SocketAddr::new(listen, port).to_string()
+    };
+
     let rows = manifest.functions.iter().map(|(name, entry)| {
-        let prefix_url = format!("http://localhost:{port}/function/{name}/");
+        let prefix_url = format!("http://{authority}/function/{name}/");
         let host_url = match entry.spec.default_visibility {
-            Visibility::Public => format!("http://{name}.localhost:{port}/"),
+            Visibility::Public if is_on_localhost => format!("http://{name}.localhost:{port}/"),
+            Visibility::Public => "-".to_owned(),
             Visibility::Private => "(private)".to_owned(),
         };
         [name.clone(), prefix_url, host_url]
     });
     table(["FUNCTION", "URL", "OWN HOST"], rows) + "\n"
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn printed_urls_lead_to_the_address_that_is_bound() {
+        let text = "functions: {app: {command: [x], annotations: {SlimFaas/Function: true}}}";
+        let (manifest, _warnings) = manifest::parse(text, &BTreeMap::new()).unwrap();
+        let own_host = "http://app.localhost:30021/";
+
+        for (listen, host, own_host) in [
+            ("127.0.0.1", "localhost", own_host),
+            ("::1", "localhost", own_host),
+            ("0.0.0.0", "localhost", own_host),
+            ("192.0.2.7", "192.0.2.7", "-"),
+            ("2001:db8::7", "[2001:db8::7]", "-"),
+        ] {
+            let printed = function_table(&manifest, listen.parse().unwrap());
+
+            let row = printed.lines().nth(1).unwrap();
+            let cells: Vec<_> = row.split_whitespace().collect();
+            let url = format!("http://{host}:30021/function/app/");
+            assert_eq!(cells, ["app", url.as_str(), own_host], "{listen}");
+        }
+    }
 }

@@ -64,7 +64,7 @@ pub fn start_exported(config: &Config, backlog_bytes: usize) -> Result<(), LogEr
 
     // The process has no logger yet for the warnings about the exporter's files.
     let early_log = tracing_subscriber::registry().with(filter(&config.log)?);
-    let early_log = early_log.with(lines(&config.log, stderr));
+    let early_log = early_log.with(lines(&config.log, stderr, stderr().is_terminal()));
     let queue = tracing::subscriber::with_default(early_log, || {
         let queue = LogQueue::start(target, config.otlp.log_batches, backlog_bytes / 4);
         otlp::warn_unless_started("logs", queue)
@@ -91,7 +91,7 @@ fn install(
     tracing_subscriber::registry()
         .with(filter(log)?)
         .with(bridge)
-        .with(lines(log, stderr))
+        .with(lines(log, stderr, stderr().is_terminal()))
         .init();
     Ok(())
 }
@@ -111,15 +111,17 @@ fn filter(log: &Log) -> Result<EnvFilter, LogError> {
         .map_err(|error| LogError::Filter(log.filter.clone(), error))
 }
 
-fn lines<S, W>(log: &Log, output: W) -> Box<dyn Layer<S> + Send + Sync>
+fn lines<S, W>(log: &Log, output: W, is_terminal: bool) -> Box<dyn Layer<S> + Send + Sync>
 where
     S: Subscriber + for<'span> LookupSpan<'span>,
     W: for<'writer> MakeWriter<'writer> + Send + Sync + 'static,
 {
     let lines = fmt::layer().with_writer(output);
     match log.format {
-        LogFormat::Text if stderr().is_terminal() && !log.no_color => lines.with_ansi(true).boxed(),
-        LogFormat::Text => lines.with_ansi(false).fmt_fields(EscapedFields).boxed(),
+        LogFormat::Text => lines
+            .with_ansi(is_terminal && !log.no_color)
+            .fmt_fields(EscapedFields)
+            .boxed(),
         LogFormat::Json => lines.json().flatten_event(true).boxed(),
     }
 }
@@ -157,20 +159,25 @@ mod tests {
         let log = Log {
             filter: String::new(),
             format: LogFormat::Text,
-            no_color: true,
+            no_color: false,
         };
-        let (reader, writer) = std::io::pipe().expect("a pipe");
-        let subscriber = tracing_subscriber::registry().with(lines(&log, Arc::new(writer)));
 
-        tracing::subscriber::with_default(subscriber, || {
-            let field = "a\nERROR forged";
-            let dependency = "b\r\x1b[2J";
-            tracing::warn!(%dependency, "unknown field {field}");
-        });
+        for is_terminal in [false, true] {
+            let (reader, writer) = std::io::pipe().expect("a pipe");
+            let layer = lines(&log, Arc::new(writer), is_terminal);
+            let subscriber = tracing_subscriber::registry().with(layer);
 
-        let output = std::io::read_to_string(reader).expect("text");
-        let expected = r"unknown field a\nERROR forged dependency=b\r\u{1b}[2J";
-        assert!(output.trim_end().ends_with(expected), "{output:?}");
+            tracing::subscriber::with_default(subscriber, || {
+                let field = "a\nERROR forged";
+                let dependency = "b\r\x1b[2J";
+                tracing::warn!(%dependency, "unknown field {field}");
+            });
+
+            let output = std::io::read_to_string(reader).expect("text");
+            let expected = r"unknown field a\nERROR forged dependency=b\r\u{1b}[2J";
+            assert!(output.trim_end().ends_with(expected), "{output:?}");
+            assert_eq!(output.contains('\x1b'), is_terminal, "{output:?}");
+        }
     }
 
     #[test]

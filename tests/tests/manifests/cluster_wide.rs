@@ -36,6 +36,22 @@ fn the_agents_get_a_privileged_namespace_apart_from_the_gateway() -> Result<()> 
     Ok(())
 }
 
+#[test]
+fn rejects_a_namespace_that_would_give_the_gateways_a_cluster_role_of_the_agents() -> Result<()> {
+    let Some(renderer) = renderer("rejects_a_namespace_that_would_give_the_gateways") else {
+        return Ok(());
+    };
+
+    for namespace in ["agent", "agent-uninstall"] {
+        let rendered = renderer.chart(namespace, &[CLUSTER_WIDE]);
+        let error = rendered.err().context("two ClusterRoles have one name")?;
+        assert!(format!("{error:#}").contains("belongs to the node agents"));
+
+        renderer.chart(namespace, &["clusterWide=false"])?;
+    }
+    Ok(())
+}
+
 /// Argo CD renders with Helm 3 and the kinds of the cluster, and cannot look up objects.
 #[test]
 fn argo_cd_renders_the_same_objects_and_both_uninstall_hooks() -> Result<()> {

@@ -3,6 +3,10 @@
 {{- fail "the cluster-wide installation needs Kubernetes 1.30: upgrade the cluster, or set clusterWide=false" }}
 {{- end }}
 {{- $name := printf "slimfaas-%s" $.Release.Namespace }}
+{{- /* Also with agent.enabled=false, since the agents may be a release of their own. */}}
+{{- if has $name (list "slimfaas-agent" "slimfaas-agent-uninstall") }}
+{{- fail (printf "the gateways' ClusterRole would be %s, which belongs to the node agents: install the release in a namespace other than %s" $name $.Release.Namespace) }}
+{{- end }}
 # RBAC cannot select namespaces by a label, so these rules apply everywhere. admission-policy.yaml restricts them.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole

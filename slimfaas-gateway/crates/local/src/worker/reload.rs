@@ -95,11 +95,10 @@ fn load_valid(reload: &ManifestReload) -> Option<Manifest> {
             Some(manifest)
         }
         Err(problems) => {
-            let lines: String = problems
-                .iter()
-                .map(|problem| format!("\n  {problem}"))
-                .collect();
-            tracing::error!("the manifest is invalid; keeping the last valid one{lines}");
+            for problem in problems {
+                tracing::error!("{problem}");
+            }
+            tracing::error!("the manifest is invalid; keeping the last valid one");
             None
         }
     }

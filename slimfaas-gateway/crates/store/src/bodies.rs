@@ -11,8 +11,8 @@
 //! missing or corrupt file is first fetched from a peer.
 //!
 //! **Maintenance** (`maintenance`). Every half minute a node compares its directory with the state.
-//! It fetches the bodies that it lacks, and removes files without a request that are older than a
-//! quarter of an hour: a body is older than its request. Before that it waits until its state
+//! It fetches the bodies that it lacks, and removes files that have had no request for a quarter of
+//! an hour with a leader: a body is older than its request. Before that it waits until its state
 //! includes everything that the cluster acknowledged. A node that may have missed bodies fetches
 //! them at once, and reports the problem `catching_up` meanwhile.
 //!

@@ -28,9 +28,9 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Delay after a report of a missing body, to batch further reports.
 const REPORT_DELAY: Duration = Duration::from_secs(1);
 
-/// Age at which a file without a request is removed. A file precedes its request by at most 90
-/// seconds: the last sync and the proposal.
-const ORPHAN_AGE: Duration = Duration::from_secs(15 * 60);
+/// Age at which a file without a request is removed. While there is a leader, a file precedes its
+/// request by at most 90 seconds: the last sync and the proposal.
+pub(super) const ORPHAN_AGE: Duration = Duration::from_secs(15 * 60);
 
 /// Replaces [`ORPHAN_AGE`] while such files take more than an eighth of the quota, and so crowd out
 /// uploads.
@@ -135,11 +135,17 @@ struct Differences {
 }
 
 /// Removes old orphans, and returns the missing bodies.
-async fn sweep_and_list_missing(
+pub(super) async fn sweep_and_list_missing(
     shared: &Arc<BodiesShared>,
     orphans: &mut Orphans,
 ) -> io::Result<Vec<(RequestId, BodyFile)>> {
-    let found = differences(shared).await?;
+    let mut found = differences(shared).await?;
+
+    // The proposal of a response is retried for as long as there is no leader, so its file must not
+    // age meanwhile.
+    if !found.orphans.is_empty() && shared.store.catch_up(CATCH_UP_TIMEOUT).await.is_err() {
+        found.orphans.clear();
+    }
 
     let is_crowded = found.orphans.values().sum::<u64>() > shared.dir.quota / 8;
     let age = if is_crowded {

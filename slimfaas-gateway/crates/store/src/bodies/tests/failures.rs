@@ -1,11 +1,14 @@
 //! Unreachable nodes and full disks.
 
 use slimfaas_model::codec::Codec;
+use slimfaas_platform::clock;
 
 use crate::bodies::fetch::FetchGuard;
+use crate::bodies::maintenance::{ORPHAN_AGE, Orphans, sweep_and_list_missing};
 use crate::bodies::wire::{WriteCall, WriteReply};
 use crate::bodies::{UPLOADS_MAX, UploadError};
-use crate::test_util::bodies::{BodiesCluster, content, id, until, upload};
+use crate::status::ProblemKind;
+use crate::test_util::bodies::{BodiesCluster, WAIT, content, id, until, upload};
 
 #[tokio::test]
 async fn stores_without_an_absent_minority() {
@@ -36,6 +39,34 @@ async fn stores_nothing_without_a_majority() {
     assert_eq!(refused, Some(UploadError::NoMajority));
     cluster.until_files("a", &[]).await;
     assert_eq!(cluster.bodies("a").failures("not-stored"), 1);
+}
+
+#[tokio::test]
+async fn a_file_that_awaits_its_request_does_not_age_without_a_leader() {
+    let mut cluster = BodiesCluster::of(&["a", "b"]).await;
+    let bodies = cluster.bodies("a").clone();
+    let store = cluster.nodes["a"].store.clone();
+    let _stored = upload(&bodies, id(1), b"response").await.unwrap();
+
+    cluster.kill("b").await;
+    until("the leader is lost", || {
+        store.status().has(ProblemKind::NoLeader)
+    })
+    .await;
+    let mut orphans = Orphans::default();
+    orphans.update([id(1)], clock::now() - ORPHAN_AGE, ORPHAN_AGE);
+    sweep_and_list_missing(&bodies.0, &mut orphans)
+        .await
+        .unwrap();
+
+    // The sweep is faster than the proposal that names the file.
+    cluster.start("b").await;
+    store.catch_up(WAIT).await.unwrap();
+    sweep_and_list_missing(&bodies.0, &mut orphans)
+        .await
+        .unwrap();
+
+    assert_eq!(cluster.files("a"), [id(1).to_string()]);
 }
 
 async fn restart_with_full_disk(cluster: &mut BodiesCluster, name: &str) {

@@ -8,7 +8,8 @@
 //! end of the upload, and copies are counted by disk.
 //!
 //! **Delivery** (`fetch`). A node verifies its file before it sends any of it to a function. A
-//! missing or corrupt file is first fetched from a peer.
+//! missing or corrupt file is first fetched from a peer. If that fails, a file that seemed corrupt
+//! is read again.
 //!
 //! **Maintenance** (`maintenance`). Every half minute a node compares its directory with the state.
 //! It fetches the bodies that it lacks, and removes files that have had no request for a quarter of

@@ -1,5 +1,5 @@
 //! The directory of body files: `<id>` is a complete body, `<id>.part` and `<id>.fetch` are
-//! incomplete ones, and `<id>.damaged` did not match its digest.
+//! incomplete ones, and `<id>.damaged` was unreadable or did not match its digest.
 //!
 //! Functions that return an [`io::Result`] block; others, and drops, do not. A file gets its final
 //! name after a sync, so a file with that name is complete even after a crash.
@@ -198,20 +198,7 @@ impl Directory {
 
     /// Reads the whole file and compares its digest.
     pub(super) fn verify(&self, id: RequestId, expected: BodyFile) -> io::Result<FileCheck> {
-        let Some(mut file) = filesystem::if_exists(File::open(self.body_path(id)))? else {
-            return Ok(FileCheck::Absent);
-        };
-
-        match hash_file(&mut file) {
-            Ok(content) if content == expected => {
-                file.rewind()?;
-                Ok(FileCheck::Intact(file))
-            }
-            Ok(_) => Ok(FileCheck::Corrupt),
-            // Disks and file systems with checksums report corruption like this.
-            Err(error) if Errno::from_io_error(&error) == Some(Errno::IO) => Ok(FileCheck::Corrupt),
-            Err(error) => Err(error),
-        }
+        verify_file(&self.body_path(id), expected)
     }
 
     /// Renames a corrupt file. It is kept until its request is done, as it may be the only copy.
@@ -223,6 +210,20 @@ impl Directory {
             self.path_with_suffix(id, CORRUPT),
         ))?;
         self.recount().map(drop)
+    }
+
+    /// Verifies a file that was set aside, and gives it its name back if it is intact.
+    pub(super) fn reinstate(&self, id: RequestId, expected: BodyFile) -> io::Result<FileCheck> {
+        let aside = self.path_with_suffix(id, CORRUPT);
+        let check = verify_file(&aside, expected)?;
+
+        if matches!(check, FileCheck::Intact(_)) {
+            let _names = self.lock_clean()?;
+            // Another task may have renamed or removed it meanwhile.
+            filesystem::if_exists(std::fs::rename(&aside, self.body_path(id)))?;
+            self.recount()?;
+        }
+        Ok(check)
     }
 
     /// Reads up to `max` bytes at `offset`. Returns `None` if there is no such file.
@@ -329,6 +330,23 @@ impl Directory {
     fn room_beside(&self, usage: &DirectoryUsage) -> u64 {
         let used = usage.complete_bytes + usage.corrupt_bytes + usage.partial_bytes;
         (self.quota / 4 * 3).saturating_sub(used)
+    }
+}
+
+fn verify_file(path: &Path, expected: BodyFile) -> io::Result<FileCheck> {
+    let Some(mut file) = filesystem::if_exists(File::open(path))? else {
+        return Ok(FileCheck::Absent);
+    };
+
+    match hash_file(&mut file) {
+        Ok(content) if content == expected => {
+            file.rewind()?;
+            Ok(FileCheck::Intact(file))
+        }
+        Ok(_) => Ok(FileCheck::Corrupt),
+        // Disks and file systems with checksums report corruption like this.
+        Err(error) if Errno::from_io_error(&error) == Some(Errno::IO) => Ok(FileCheck::Corrupt),
+        Err(error) => Err(error),
     }
 }
 

@@ -72,7 +72,14 @@ pub(super) async fn open(
             FileCheck::Corrupt => set_aside(shared, id).await?,
             FileCheck::Absent => {}
         }
-        obtain(shared, id, file).await?;
+
+        if let Err(missing) = obtain(shared, id, file).await {
+            // A read error may have been temporary, and the file may be the only copy.
+            return match shared.on_disk(move |dir| dir.reinstate(id, file)).await {
+                Ok(FileCheck::Intact(opened)) => Ok(opened),
+                Ok(FileCheck::Absent | FileCheck::Corrupt) | Err(_) => Err(missing),
+            };
+        }
     }
 }
 

@@ -104,6 +104,24 @@ async fn detects_and_repairs_one_flipped_bit() {
 }
 
 #[tokio::test]
+async fn the_only_copy_is_used_again_once_it_can_be_read() {
+    let cluster = BodiesCluster::of(&["a"]).await;
+    let file = cluster.enqueue("a", id(1), &content(1)).await;
+    let aside = format!("{}.damaged", id(1));
+
+    // A read error has the same effect.
+    flip_a_bit(&cluster, "a");
+    assert_eq!(cluster.read("a", id(1), file).await, Err(Missing::Nowhere));
+    assert_eq!(cluster.files("a"), [aside.as_str()]);
+
+    let path = cluster.path("a", id(1)).with_file_name(aside);
+    std::fs::write(path, content(1)).unwrap();
+    assert!(cluster.read("a", id(1), file).await.unwrap() == content(1));
+    assert_eq!(cluster.files("a"), [id(1).to_string()]);
+    assert_eq!(cluster.bodies("a").file_count(), 1);
+}
+
+#[tokio::test]
 async fn rejects_a_corrupt_copy_and_has_its_owner_repair_it() {
     let cluster = BodiesCluster::of(&["a", "b", "c"]).await;
     let file = cluster.enqueue("a", id(1), &content(1)).await;

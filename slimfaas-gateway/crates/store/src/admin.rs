@@ -223,13 +223,20 @@ impl StoreAdmin {
     /// Fails if the files cannot be deleted; and, unless `force` is set, if any content or the
     /// quorum would be lost.
     pub fn reset(&self, force: bool) -> Result<Inventory, AdminError> {
+        self.reset_within(HAND_OVER_TIMEOUT, force)
+    }
+
+    /// Resets this member, after waiting at most `limit` for the peers to fetch its bodies.
+    fn reset_within(&self, limit: Duration, force: bool) -> Result<Inventory, AdminError> {
         let _permit = self.begin_exclusive()?;
         let mut approval = self.approve(checks::reset, force)?;
 
         // The peers may lack bodies that only this member has. The wait outdates the approval.
         if approval.survey.has_other_majority(MemberStatus::can_store) {
-            self.runtime
-                .block_on(self.bodies.hand_over(HAND_OVER_TIMEOUT));
+            let is_handed_over = self.runtime.block_on(self.bodies.try_hand_over(limit));
+            if !is_handed_over && !force {
+                return Err(UnsafeOperation::PeersLackBodies.into());
+            }
             approval = self.approve(checks::reset, force)?;
         }
 

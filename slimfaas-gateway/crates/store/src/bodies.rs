@@ -218,14 +218,19 @@ impl Bodies {
 
     /// Waits until the remaining nodes have all bodies, within `limit`.
     pub fn hand_over(&self, limit: Duration) -> BoxFuture<'_, ()> {
-        Box::pin(self.hand_over_within(limit))
+        Box::pin(async move {
+            if !self.try_hand_over(limit).await {
+                tracing::warn!(
+                    "timed out copying bodies; some peers lack bodies of queued requests"
+                );
+            }
+        })
     }
 
-    async fn hand_over_within(&self, limit: Duration) {
+    /// Returns whether the remaining nodes have got all bodies within `limit`.
+    pub(crate) async fn try_hand_over(&self, limit: Duration) -> bool {
         let handed_over = maintenance::hand_over(&self.0);
-        if tokio::time::timeout(limit, handed_over).await.is_err() {
-            tracing::warn!("timed out copying bodies; some peers lack bodies of queued requests");
-        }
+        tokio::time::timeout(limit, handed_over).await.is_ok()
     }
 
     /// Declares the metrics of body files.

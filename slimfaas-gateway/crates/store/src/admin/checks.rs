@@ -150,6 +150,12 @@ pub enum UnsafeOperation {
          `slimfaas store status` shows them healthy, or add --force"
     )]
     LosesQuorum(Inventory),
+    /// The peers have not fetched all body files in time.
+    #[error(
+        "a peer still lacks large bodies, of which this gateway may have the only copy. Check \
+         `slimfaas_bodies_missing` and the peers' logs, and try again, or add --force"
+    )]
+    PeersLackBodies,
 }
 
 pub(super) type SafetyCheck = fn(&StoreSurvey) -> Result<(), UnsafeOperation>;

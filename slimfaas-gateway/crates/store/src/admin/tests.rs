@@ -330,6 +330,36 @@ async fn backup_and_recovery_include_entries_that_are_not_known_to_be_committed(
     }
 }
 
+#[tokio::test]
+async fn a_reset_keeps_a_body_that_the_peers_have_failed_to_fetch() {
+    let cluster = BodiesCluster::of(&["a", "b", "c"]).await;
+    cluster.enqueue("a", id(1), b"body").await;
+    for name in ["b", "c"] {
+        cluster.until_files(name, &[id(1).to_string()]).await;
+    }
+    let admin = admin(&cluster, "a");
+    until("the peers have caught up", || {
+        let peers = admin.store.peer_statuses();
+        let is_healthy = |peer: &&MemberStatus| peer.can_store() && peer.is_full_copy();
+        peers.iter().filter(is_healthy).count() == 2
+    })
+    .await;
+
+    // A directory with the name of its temporary file fails each fetch.
+    for name in ["b", "c"] {
+        let path = cluster.path(name, id(1));
+        std::fs::create_dir(path.with_extension("fetch")).unwrap();
+        std::fs::remove_file(path).unwrap();
+    }
+    let reset = admin.spawn(|admin| admin.reset_within(Duration::from_secs(1), false));
+
+    assert!(matches!(
+        reset.await.unwrap(),
+        Err(AdminError::Unsafe(UnsafeOperation::PeersLackBodies))
+    ));
+    assert_eq!(cluster.files("a"), [id(1).to_string()]);
+}
+
 const PROCESS: PeerRun = PeerRun {
     node: 1,
     incarnation: 1,

@@ -11,7 +11,7 @@ use slimfaas_model::codec::Codec;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::net::peer::Peer;
 use slimfaas_model::queue::request::BodyFile;
-use slimfaas_peer::{CallError, CallKind, PeerClient};
+use slimfaas_peer::{CallError, CallKind, NotDone, PeerClient};
 use slimfaas_platform::clock::{self, Instant};
 
 use super::BodiesShared;
@@ -326,13 +326,47 @@ async fn lacks(client: &PeerClient, peer: &Peer) -> bool {
     let call = client.call(peer.address, CallKind::BodyRead, payload, deadline);
     match call.await {
         Ok(answer) => ReadReply::from_row(answer) != Ok(ReadReply::Missing(0)),
-        Err(error) => matches!(error, CallError::Failed(_)),
+        Err(error) => may_answer_later(&error, peer),
+    }
+}
+
+/// Returns whether a peer should be asked again after a failed call. A slow one is the most likely
+/// to lack bodies.
+fn may_answer_later(error: &CallError, peer: &Peer) -> bool {
+    match error {
+        CallError::NotDone(NotDone::NotRunning | NotDone::NoService | NotDone::Closing) => false,
+        CallError::NotDone(NotDone::Unreachable(_)) => peer.ready,
+        CallError::NotDone(_) | CallError::Unknown(_) | CallError::Failed(_) => true,
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use slimfaas_peer::Lost;
+
     use super::*;
+
+    #[test]
+    fn the_hand_over_waits_for_a_slow_peer_but_not_for_a_stopped_one() {
+        let unreachable = CallError::NotDone(NotDone::Unreachable("timed out".into()));
+
+        for (error, ready, expected) in [
+            (CallError::Unknown(Lost::Deadline), false, true),
+            (CallError::Unknown(Lost::Disconnected), true, true),
+            (CallError::NotDone(NotDone::Deadline), true, true),
+            (CallError::NotDone(NotDone::Busy), true, true),
+            (unreachable.clone(), true, true),
+            (unreachable, false, false),
+            (CallError::NotDone(NotDone::NotRunning), true, false),
+        ] {
+            let peer = Peer {
+                name: "b".into(),
+                address: ([127, 0, 0, 1], 3262).into(),
+                ready,
+            };
+            assert_eq!(may_answer_later(&error, &peer), expected, "{error}");
+        }
+    }
 
     #[test]
     fn files_are_removed_after_a_quarter_of_an_hour_without_a_request() {

@@ -177,6 +177,7 @@ impl PeerNetwork {
         let server = PeerServer {
             versions: self.versions,
             keys: self.keys.subscribe(),
+            membership: membership.clone(),
             services: self.services,
             stats: self.stats,
             last_warning: Arc::default(),

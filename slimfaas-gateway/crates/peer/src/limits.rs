@@ -8,8 +8,9 @@ use crate::service::CallKind;
 /// there are gateways.
 pub(crate) const CONNECTIONS_MAX: usize = 128;
 
-/// Unauthenticated connections. The oldest one is closed for a new one: a handshake takes
-/// milliseconds, so a flood cannot keep peers out by holding connections open.
+/// Unauthenticated connections. The oldest one is closed for a new one, so that a flood cannot keep
+/// peers out by holding connections open. Those from the addresses of peers go last, since a flood
+/// can replace all others within the milliseconds of a handshake.
 pub(crate) const PENDING_MAX: usize = 32;
 
 /// Concurrent calls on a connection, each way: a few for Raft, two hundred for body streams, and as

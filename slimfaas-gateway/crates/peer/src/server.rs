@@ -1,7 +1,7 @@
 //! Accepts connections from peers and authenticates them.
 
 use std::collections::VecDeque;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -12,6 +12,7 @@ use futures::{FutureExt as _, StreamExt as _};
 use h2::PingPong;
 use h2::server::Builder;
 use parking_lot::Mutex;
+use slimfaas_model::net::peer::Peer;
 use slimfaas_platform::clock::{self, Instant};
 use slimfaas_platform::metrics::InProgress;
 use slimfaas_platform::net::{TcpListener, TcpStream};
@@ -37,6 +38,7 @@ const REJECTION_LOG_PERIOD: Duration = Duration::from_secs(60);
 pub(crate) struct PeerServer {
     pub(crate) versions: Versions,
     pub(crate) keys: watch::Receiver<Arc<Keys>>,
+    pub(crate) membership: watch::Receiver<Arc<[Peer]>>,
     pub(crate) services: Arc<Services>,
     pub(crate) stats: Arc<PeerStats>,
     /// Time at which a rejected connection was last logged.
@@ -47,7 +49,31 @@ pub(crate) struct PeerServer {
 #[derive(Default)]
 struct PendingHandshakes {
     tasks: JoinSet<Option<AuthenticatedPeer>>,
-    oldest_first: VecDeque<AbortHandle>,
+    oldest_first: VecDeque<PendingHandshake>,
+}
+
+struct PendingHandshake {
+    source: SocketAddr,
+    task: AbortHandle,
+}
+
+impl PendingHandshakes {
+    /// Removes the oldest handshake that is not from the address of a peer, or else the oldest.
+    fn take_evictable(&mut self, peers: &[Peer]) -> Option<PendingHandshake> {
+        let index = self
+            .oldest_first
+            .iter()
+            .position(|handshake| !is_listed(handshake.source.ip(), peers));
+        self.oldest_first.remove(index.unwrap_or(0))
+    }
+}
+
+fn is_listed(source: IpAddr, peers: &[Peer]) -> bool {
+    // A dual-stack listener reports IPv4 sources as IPv4-mapped addresses.
+    let source = source.to_canonical();
+    peers
+        .iter()
+        .any(|peer| peer.address.ip().to_canonical() == source)
 }
 
 /// A reason to stop serving a connection.
@@ -93,24 +119,30 @@ impl PeerServer {
         while connections.join_next().await.is_some() {}
     }
 
-    /// Spawns the handshake of a new connection. At the limit, the oldest handshake is evicted.
+    /// Spawns the handshake of a new connection. At the limit, another handshake is evicted.
     fn start_handshake(
         &self,
         pending: &mut PendingHandshakes,
         stream: TcpStream,
         address: SocketAddr,
     ) {
-        pending.oldest_first.retain(|task| !task.is_finished());
+        pending
+            .oldest_first
+            .retain(|handshake| !handshake.task.is_finished());
+        let peers = Arc::clone(&self.membership.borrow());
         if pending.oldest_first.len() >= PENDING_MAX
-            && let Some(oldest) = pending.oldest_first.pop_front()
+            && let Some(evicted) = pending.take_evictable(&peers)
         {
-            oldest.abort();
-            self.record_rejection(address, &HandshakeError::TimedOut);
+            evicted.task.abort();
+            self.record_rejection(evicted.source, &HandshakeError::TimedOut);
         }
 
         let handshake = self.clone().authenticate(stream, address);
         let task = pending.tasks.spawn(handshake);
-        pending.oldest_first.push_back(task);
+        pending.oldest_first.push_back(PendingHandshake {
+            source: address,
+            task,
+        });
     }
 
     async fn authenticate(

@@ -14,11 +14,13 @@ use slimfaas_platform::clock;
 use slimfaas_platform::net::TcpStream;
 use tokio::io::AsyncReadExt as _;
 use tokio::io::AsyncWriteExt as _;
+use tokio::net::TcpSocket;
 
 use self::paused::{without_timers, yield_until};
 use super::handshake::PeerStream;
 use super::limits::{
-    BULK_BYTES_MAX, CALLS_MAX, CONNECTIONS_MAX, IDLE_MAX, PING_PERIOD, PING_TIMEOUT, bulk_bytes,
+    BULK_BYTES_MAX, CALLS_MAX, CONNECTIONS_MAX, IDLE_MAX, PENDING_MAX, PING_PERIOD, PING_TIMEOUT,
+    bulk_bytes,
 };
 use super::*;
 
@@ -85,6 +87,10 @@ impl RawClient {
 }
 
 fn gateway(versions: Versions) -> Running {
+    gateway_with_peers(versions, &[])
+}
+
+fn gateway_with_peers(versions: Versions, peers: &[Peer]) -> Running {
     let listen = ([127, 0, 0, 1], 0).into();
     let options = PeerNetworkOptions {
         listen,
@@ -100,9 +106,9 @@ fn gateway(versions: Versions) -> Running {
     let stats = gateway.stats();
 
     let (drain, watch) = drain::channel();
-    let (_, no_peers) = watch::channel(Arc::from([]));
+    let (_, membership) = watch::channel(Arc::<[Peer]>::from(peers));
     let mut tasks = JoinSet::new();
-    tasks.spawn(async move { gateway.run(no_peers, watch).await.unwrap() });
+    tasks.spawn(async move { gateway.run(membership, watch).await.unwrap() });
 
     Running {
         address,
@@ -248,6 +254,35 @@ async fn limits_the_number_of_connections() {
         let mut excess = dial_silently(gateway.address).await;
         assert!(excess.read_u8().await.is_err());
         assert_eq!(stats.incoming(), CONNECTIONS_MAX as i64);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_flood_does_not_evict_the_handshake_of_a_listed_peer() {
+    let peer = Peer {
+        name: "peer".into(),
+        address: ([127, 0, 0, 2], 3262).into(),
+        ready: false,
+    };
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind(SocketAddr::new(peer.address.ip(), 0)).unwrap();
+    let gateway = gateway_with_peers(VERSIONS, &[peer]);
+
+    without_timers(async {
+        let stream = socket.connect(gateway.address).await.unwrap();
+        let mut flood = Vec::new();
+        for _ in 0..2 * PENDING_MAX {
+            flood.push(TcpStream::connect(gateway.address).await.unwrap());
+        }
+        yield_until(|| gateway.stats.handshakes_failed_incoming() > PENDING_MAX as u64).await;
+
+        let keys = keys();
+        let key = keys.current().unwrap();
+        let _stream = handshake::initiate(stream, key, "peer", VERSIONS, &Arc::default())
+            .await
+            .unwrap();
+        yield_until(|| gateway.stats.incoming() == 1).await;
     })
     .await;
 }

@@ -258,7 +258,8 @@ impl SlicePlanner<'_> {
 /// The functions that have an active or closing slice, by namespace and name.
 #[derive(Default)]
 struct RedirectedFunctions<'a> {
-    all: BTreeSet<(&'a str, &'a str)>,
+    /// Each with its [`ServiceSlice::kind`].
+    all: BTreeMap<(&'a str, &'a str), Option<&'a str>>,
     closing: BTreeSet<(&'a str, &'a str)>,
 }
 
@@ -274,7 +275,7 @@ impl<'a> RedirectedFunctions<'a> {
         let mut functions = Self::default();
         for slice in slices.values().flat_map(redirecting_slices) {
             let name = (&*slice.function.namespace, &*slice.function.name);
-            functions.all.insert(name);
+            functions.all.insert(name, slice.kind.as_deref());
             if matches!(slice.mode, SliceMode::Closing(_)) {
                 functions.closing.insert(name);
             }
@@ -284,11 +285,15 @@ impl<'a> RedirectedFunctions<'a> {
 
     fn contains(&self, pod: &NodePod) -> bool {
         // A gateway can create a Job with the name and the annotations of any function.
-        pod.is_managed()
-            && *pod.owner.kind != *JOB
-            && self
-                .all
-                .contains(&(&*pod.owner.namespace, &*pod.owner.name))
+        if !pod.is_managed() || *pod.owner.kind == *JOB {
+            return false;
+        }
+
+        // A database often has the name of its application.
+        let name = (&*pod.owner.namespace, &*pod.owner.name);
+        self.all
+            .get(&name)
+            .is_some_and(|kind| kind.is_none_or(|kind| *kind == *pod.owner.kind))
     }
 
     fn decide_address(&self, pod: &NodePod) -> AddressAction {
@@ -775,6 +780,25 @@ mod tests {
         let planned = plan(&mut observed, &[impostor], clock::now());
 
         assert_eq!(planned.destinations, ["10.96.0.1:80"]);
+    }
+
+    #[test]
+    fn only_the_pods_of_the_functions_kind_are_redirected() {
+        let mut observed = ObservedServices::default();
+        add(&mut observed, "shop", "orders", 1, SliceMode::Active);
+        let function = FunctionId::new("shop", "orders");
+        let mut closing = slice(&function, "orders", SliceMode::Closing(7));
+        closing.kind = Some("Deployment".into());
+        observed.put_slice("slice-1".into(), closing);
+
+        let pods =
+            [("Deployment", "10.0.1.1"), ("Cluster", "10.0.1.2")].map(|(kind, ip)| NodePod {
+                owner: PodOwner::new("shop", kind, "orders"),
+                ..pod("shop", "orders", ip)
+            });
+        let planned = plan(&mut observed, &pods, clock::now());
+
+        assert_eq!(planned.destinations, ["10.0.1.1:8080", "10.96.0.1:80"]);
     }
 
     #[test]

@@ -25,6 +25,7 @@ pub const SELECTOR: &str = "endpointslice.kubernetes.io/managed-by=slimfaas";
 
 const SERVICE_NAME: &str = "kubernetes.io/service-name";
 pub(crate) const FUNCTION: &str = "slimfaas.io/function";
+const KIND: &str = "slimfaas.io/kind";
 const POD_PORTS: &str = "slimfaas.io/pod-port";
 const POD: &str = "slimfaas.io/pod";
 const ROLE_SERVICE: &str = "slimfaas.io/role-service";
@@ -49,6 +50,9 @@ pub struct ServiceSlice {
     pub name: String,
     /// The function, in the namespace of the slice and its Service.
     pub function: FunctionId,
+    /// Kind of the function's workload, which tells its pods from those of a namesake. `None`
+    /// matches all kinds.
+    pub kind: Option<Arc<str>>,
     /// Name of the Service.
     pub service: String,
     /// The way of the Service's connections. Only those of a switched one are redirected.
@@ -142,6 +146,7 @@ impl ServiceSlice {
         Self {
             name: format!("slimfaas-{service}-{:08x}", hash >> 32),
             function: function.clone(),
+            kind: None,
             service: service.to_owned(),
             path,
             is_ipv6,
@@ -176,6 +181,7 @@ impl ServiceSlice {
         Some(Self {
             name: object.name_any(),
             function: FunctionId::new(&object.namespace()?, annotation(object, FUNCTION)?),
+            kind: annotation(object, KIND).map(|kind| kind.as_str().into()),
             service: object.labels().get(SERVICE_NAME)?.clone(),
             path,
             is_ipv6: object.address_type == "IPv6",
@@ -261,6 +267,7 @@ impl ServiceSlice {
             .map(|(address, until)| format!("{address} until {until}"));
         let mut annotations = BTreeMap::from([
             (FUNCTION, self.function.name.to_string()),
+            (KIND, self.kind.as_deref().unwrap_or_default().to_owned()),
             (POD_PORTS, write_list(pod_ports)),
             (POD, self.pod.as_deref().unwrap_or_default().to_owned()),
             (
@@ -576,5 +583,16 @@ mod tests {
         });
 
         assert_ne!(first, second);
+    }
+
+    #[test]
+    fn the_kind_of_the_function_is_read_back() {
+        let function = FunctionId::new("shop", "db");
+        let mut slice = ServiceSlice::new(&function, "db", RoutePath::Switched, false);
+        slice.kind = Some("Deployment".into());
+
+        let object = decoded(&slice.manifest(&OwnerReference::default()));
+
+        assert_eq!(ServiceSlice::of(&object).unwrap().kind, slice.kind);
     }
 }

@@ -9,7 +9,7 @@ use slimfaas_kube_objects::pod::PodFacts;
 use slimfaas_kube_objects::services::ServiceFacts;
 use slimfaas_kube_objects::services::wake_service::{POD_NAME_LABEL, WakeService};
 use slimfaas_kube_objects::workload::Workload;
-use slimfaas_model::function::FunctionId;
+use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::plan::{POD_NAMES_MAX, RoutePath, ServiceRoute, TargetPort, WakePort};
 use slimfaas_model::service::ServiceTarget;
 use slimfaas_model::spec::Pause;
@@ -34,6 +34,8 @@ pub(crate) struct Frontend {
     pub(crate) path: RoutePath,
     pub(crate) cluster_ips: Vec<IpAddr>,
     pub(crate) ports: Vec<WakePort>,
+    /// Kind of the workload whose pods the Service selects.
+    pub(crate) kind: WorkloadKind,
     /// The only pod that the Service selects.
     pub(crate) pod: Option<Arc<str>>,
     /// The value of `route`, if the Service selects pods by a role.
@@ -160,6 +162,7 @@ impl Index {
             path: route.path,
             cluster_ips: service.traits.addresses.clone(),
             ports,
+            kind: workload.kind,
             pod: only_pod,
             role_service,
             operator_ports: resource.map_or(&[], |resource| &resource.row.operator_ports),

@@ -373,6 +373,7 @@ impl SwitchedFunction {
             }
         };
         let mut slice = ServiceSlice::new(&facts.id, &frontend.service, path, is_ipv6);
+        slice.kind = Some(frontend.kind.as_str().into());
         slice.pod.clone_from(&frontend.pod);
         slice.role_service.clone_from(&frontend.role_service);
         slice.operator_ports = frontend.operator_ports.to_vec();

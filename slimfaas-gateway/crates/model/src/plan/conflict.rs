@@ -174,7 +174,7 @@ pub enum Conflict {
          wake; shrink it, for example with envFrom; see docs/operations/sizing.md#size-of-one-object"
     )]
     OversizedObject(String),
-    /// Node agents find the pods of a slice by name, and would redirect those of both workloads.
+    /// Gateways and the reports of agents know both workloads by one name.
     #[error(
         "a workload of another kind has the same name, and a wake could mix up their connections; \
          rename one of them"

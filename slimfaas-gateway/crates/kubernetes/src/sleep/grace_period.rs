@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use slimfaas_kube_objects::kinds::KindInfo;
 use slimfaas_kube_objects::object::Uid;
 use slimfaas_kube_objects::pod::{PodFacts, Stage};
 use slimfaas_kube_objects::workload::Workload;
@@ -53,12 +54,21 @@ pub(crate) fn would_miss_pod<'a>(
     workload: &Workload,
     kept: u32,
 ) -> bool {
-    if workload.kind != WorkloadKind::StatefulSet {
+    if !KindInfo::of(workload.kind).has_stable_pods {
+        return false;
+    }
+
+    // A custom kind may skip ordinals. While all its pods run, the lowest ones stay in any case.
+    let pods: Vec<&PodFacts> = pods.collect();
+    let are_all_running = pods.len() == workload.replicas_requested as usize
+        && pods.iter().all(|pod| pod.stage == Stage::Running);
+    if are_all_running && workload.kind != WorkloadKind::StatefulSet {
         return false;
     }
 
     let kept_names: BTreeSet<Arc<str>> = workload.pod_names().take(kept as usize).collect();
     let (staying, leaving): (Vec<&PodFacts>, Vec<&PodFacts>) = pods
+        .into_iter()
         .filter(|pod| pod.stage == Stage::Running)
         .partition(|pod| kept_names.contains(&pod.name));
     staying.len() < kept_names.len() && !leaving.is_empty()
@@ -121,6 +131,7 @@ fn has_just_stopped(workload: &Workload, now: i64) -> bool {
 #[cfg(test)]
 mod tests {
     use serde_json::json;
+    use slimfaas_config::workload_kinds;
     use slimfaas_kube_objects::fixtures::decoded;
     use slimfaas_kube_objects::workload::record::ObjectRecord;
 
@@ -180,6 +191,32 @@ mod tests {
 
         set.kind = WorkloadKind::Deployment;
         assert!(!would_miss_pod([&second].into_iter(), &set, 1));
+    }
+
+    #[test]
+    fn a_drain_misses_a_pod_of_a_custom_stateful_set_too() {
+        let row = json!([{
+            "group": "apps.kruise.io", "version": "v1beta1",
+            "kind": "StatefulSet", "resource": "statefulsets",
+        }]);
+        let mut kinds = workload_kinds::parse(&row.to_string()).unwrap();
+        let mut set = stopped(1, 1);
+        set.kind = kinds.remove(0).leak();
+        set.replicas_requested = 2;
+        let first = pod("w-0", None);
+        let terminating = pod("w-0", Some(5));
+        let second = pod("w-1", None);
+        let third = pod("w-2", None);
+
+        for (case, pods, expected) in [
+            ("a terminating pod", vec![&terminating, &second], true),
+            ("a missing pod", vec![&second], true),
+            ("only the pod that stays", vec![&first], false),
+            ("a reserved ordinal", vec![&second, &third], false),
+        ] {
+            let misses = would_miss_pod(pods.into_iter(), &set, 1);
+            assert_eq!(misses, expected, "{case}");
+        }
     }
 
     #[test]

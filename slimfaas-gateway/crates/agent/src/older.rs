@@ -253,7 +253,9 @@ impl PodSockets {
         let remote = connection.remote.ip();
         match self {
             Self::Addresses(ips) => ips.contains(&local) && !ips.contains(&remote),
-            Self::HostPorts(_) => local != remote,
+            // The node's other programs have the pod's address too. The kernel never adopts their
+            // connections, so these count for as long as they are open.
+            Self::HostPorts(_) => local != remote || !local.is_loopback(),
         }
     }
 }
@@ -377,6 +379,25 @@ mod tests {
             let found = uncounted(listed.into_iter(), &counted, workload_of);
 
             assert_eq!(found, BTreeMap::from([(one, expected)]), "{case}");
+        }
+    }
+
+    #[test]
+    fn a_client_on_the_nodes_network_is_outside_of_a_pod_there() {
+        let node = IpAddr::from([192, 0, 2, 1]);
+        let localhost = IpAddr::from([127, 0, 0, 1]);
+
+        for (sockets, ip, expected) in [
+            (PodSockets::HostPorts(vec![5432]), node, true),
+            (PodSockets::HostPorts(vec![5432]), localhost, false),
+            (PodSockets::Addresses(vec![node]), node, false),
+        ] {
+            let connection = InboundConnection {
+                local: SocketAddr::new(ip, 5432),
+                remote: SocketAddr::new(ip, 40_000),
+                state: InboundState::Open,
+            };
+            assert_eq!(sockets.is_from_outside(connection), expected, "{ip}");
         }
     }
 }

@@ -219,9 +219,12 @@ impl CountedCaller {
         }
     }
 
-    fn unidentified_address(&self) -> Option<IpAddr> {
+    /// Returns the address of a caller that is no pod. The kernel records none for the processes of
+    /// nodes, so the node of the called `pod` stands for them.
+    fn unidentified_address(&self, pod: &NodePod) -> Option<IpAddr> {
         match (&self.workload, self.key) {
             (None, CallerKey::Address(address)) => Some(address),
+            (None, CallerKey::NODE) => pod.access.as_ref()?.node_ip,
             _ => None,
         }
     }
@@ -365,7 +368,7 @@ impl PodCallers {
         let recent = users.iter().filter(|user| user.is_recent(now));
         let addresses = recent
             .clone()
-            .filter_map(|user| user.unidentified_address())
+            .filter_map(|user| user.unidentified_address(pod))
             .filter(|address| !is_listed_as_relayed(pod, *address))
             .take(ADDRESSES_MAX)
             .collect();
@@ -609,6 +612,7 @@ mod tests {
         let object = json!({
             "metadata": {"uid": "u", "namespace": "shop", "name": "db", "annotations": annotations},
             "spec": {"nodeName": "n", "containers": [{"name": "c"}]},
+            "status": {"hostIP": "192.0.2.1"},
         });
         let mut pod = NodePod::of(&decoded(&object), "n").unwrap();
         pod.group = member("shop", "db").member.map(|member| member.group);
@@ -627,6 +631,15 @@ mod tests {
             now,
         );
         callers.report(&pod, DATABASE, total(direct, 99), now)
+    }
+
+    #[test]
+    fn a_process_of_a_node_is_reported_with_the_address_of_the_pods_node() {
+        let reading = [(CallerKey::NODE, counts(1, 10))];
+
+        let report = observe(&mut PodCallers::default(), &reading, &[]);
+
+        assert_eq!(report.addresses, [IpAddr::from([192, 0, 2, 1])]);
     }
 
     #[test]

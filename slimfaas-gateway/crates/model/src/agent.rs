@@ -73,7 +73,7 @@ pub struct PodConnections {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub other_callers: Vec<String>,
     /// The latest addresses behind an [`UNIDENTIFIED_CALLER`] of the last minute, without those
-    /// that `SlimFaas/RelayedCallers` lists.
+    /// that `SlimFaas/RelayedCallers` lists. A [`NODE_CALLER`] has the address of the pod's node.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<IpAddr>,
     /// The oldest use that is open, or else the latest one.

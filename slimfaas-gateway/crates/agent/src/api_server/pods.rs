@@ -112,6 +112,8 @@ pub(crate) struct PodAccess {
     pub(crate) passive_networks: Vec<IpNetwork>,
     /// Networks of unidentified clients that `SlimFaas/RelayedCallers` lists.
     pub(crate) relayed_networks: Vec<IpNetwork>,
+    /// The address of the pod's node.
+    pub(crate) node_ip: Option<IpAddr>,
     /// Requests that do not keep the function awake.
     pub(crate) monitors: MonitorRules,
     /// In a dry run, gateways need the use by each caller.
@@ -188,6 +190,7 @@ impl PodAccess {
             passive: resolve_callers(&function.passive_callers, namespace),
             passive_networks: function.passive_networks.clone(),
             relayed_networks,
+            node_ip: local.node_ip,
             monitors: function.web.monitors.clone(),
             run_mode: function.run_mode,
             probe_timeout: local.probe_timeout,
@@ -366,6 +369,7 @@ pub(super) struct PlannedPod {
     traits: PodTraits,
     labels: BTreeMap<String, String>,
     own_annotations: BTreeMap<String, String>,
+    node_ip: Option<IpAddr>,
     is_sandboxed: bool,
     probe_timeout: Duration,
     hook_starts: Vec<Duration>,
@@ -397,6 +401,7 @@ impl WatchedPod {
             traits: traits::read(pod_spec, object.annotations()),
             labels: object.labels().clone(),
             own_annotations: annotations::relevant(object.annotations()),
+            node_ip: node_ip(object),
             is_sandboxed: is_sandboxed(pod_spec),
             probe_timeout: exec_probe_timeout(pod_spec),
             hook_starts: hook_starts(object, pod_spec),
@@ -584,6 +589,10 @@ fn hook_starts(object: &PodObject, spec: &PodSpec) -> Vec<Duration> {
         })
         .map(|time| Duration::from_secs(time.0.as_second().unsigned_abs()))
         .collect()
+}
+
+fn node_ip(object: &PodObject) -> Option<IpAddr> {
+    object.status.as_ref()?.host_ip.as_ref()?.parse().ok()
 }
 
 fn is_debugged(object: &PodObject) -> bool {

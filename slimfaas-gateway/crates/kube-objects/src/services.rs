@@ -41,6 +41,8 @@ pub struct ServiceFacts {
     pub function: Option<FunctionId>,
     /// A gateway has created the Service. Its selector is left out, so that no plan depends on it.
     pub is_wake_service: bool,
+    /// Name of the ClusterRoleBinding that owns a wake Service, which shows its installation.
+    pub binding: Option<Box<str>>,
     /// Value of `publishNotReadyAddresses`.
     pub includes_unready_pods: bool,
     /// `spec.ipFamilies`, with the primary family first.
@@ -90,6 +92,11 @@ impl ServiceFacts {
         let metadata = object.metadata;
         let woken_function = wake_service::function_of(&metadata);
         let is_wake_service = woken_function.is_some();
+        let binding = if is_wake_service {
+            wake_service::binding_of(&metadata)
+        } else {
+            None
+        };
         let namespace = metadata.namespace?;
         let mut spec = object.spec?;
         if spec.type_.as_deref() == Some("ExternalName") {
@@ -115,6 +122,7 @@ impl ServiceFacts {
             selector: selector.into_iter().collect(),
             function,
             is_wake_service,
+            binding,
             includes_unready_pods: spec.publish_not_ready_addresses == Some(true),
             ip_families: spec.ip_families.take().unwrap_or_default(),
             balancer_targets,

@@ -444,7 +444,8 @@ impl SwitchWorker {
             .is_some_and(|function| function.spec.wakes_on_service);
         let is_served = self.kube.index().namespaces.serves(&id.namespace);
         let is_named_by_service = is_served && self.kube.index().services.names_function(id);
-        let uses_services = wakes_on_service || is_named_by_service;
+        let has_leftovers = self.leftovers(id).is_some_and(|names| !names.is_empty());
+        let uses_services = wakes_on_service || is_named_by_service || has_leftovers;
         if !uses_services && !self.functions.contains_key(id) {
             self.kube.switches.reply_to_stop(id, Ok(()));
             return;
@@ -619,8 +620,27 @@ impl SwitchWorker {
     fn reconcile_removed(&mut self, id: &FunctionId, state: &mut SwitchedFunction) {
         self.abandon_switch(id, state, ScaleError::FunctionRemoved);
         if self.kube.is_leader() {
-            let addresses = self.kube.index_mut().addresses(id, &[], 0);
+            let mut addresses = self.kube.index_mut().addresses(id, &[], 0);
+            if let Some(names) = self.leftovers(id) {
+                addresses.obsolete_wake_services = names;
+            }
             self.write_slices(id, Vec::new(), &addresses, state);
+        }
+    }
+
+    /// Returns this installation's wake Services for a function whose namespace has left, and `None`
+    /// in any other namespace. Another installation may have wake Services there too.
+    fn leftovers(&self, id: &FunctionId) -> Option<Vec<String>> {
+        let index = self.kube.index();
+        if !index.namespaces.is_foreign(&id.namespace) {
+            return None;
+        }
+
+        match SliceOwner::of(&self.kube.namespaces, &id.namespace) {
+            SliceOwner::ClusterRoleBinding { name } => {
+                Some(index.services.wake_services_of(id, &name))
+            }
+            SliceOwner::RoleBinding { .. } => None,
         }
     }
 
@@ -967,10 +987,14 @@ mod tests {
     use std::convert::Infallible;
 
     use kube::client::Body;
+    use serde_json::json;
     use slimfaas_config::url_template::UrlTemplates;
     use slimfaas_kube_objects::client::ApiClients;
+    use slimfaas_kube_objects::fixtures::decoded;
+    use slimfaas_kube_objects::services::ServiceFacts;
     use slimfaas_kube_objects::services::slice::SlicePort;
     use slimfaas_registry::Registry;
+    use slimfaas_registry::listing::Listing;
 
     use super::*;
     use crate::state::KubeOptions;
@@ -1025,5 +1049,39 @@ mod tests {
         let ports = worker.kube.registry.service_ports();
         let published = Vec::from_iter(ports.borrow().keys().copied());
         assert_eq!(published, [20_001]);
+    }
+
+    #[tokio::test]
+    async fn follows_its_own_wake_services_in_a_namespace_that_has_left() {
+        let id = FunctionId::new("shop", "db");
+
+        for (binding, is_own) in [
+            ("slimfaas-services.slimfaas", true),
+            ("slimfaas-services.other", false),
+        ] {
+            let mut worker = worker();
+            let service = json!({
+                "metadata": {
+                    "uid": "wake", "namespace": "shop", "name": "slimfaas-wake-1",
+                    "annotations": {"slimfaas.io/function": "db"},
+                    "ownerReferences": [{
+                        "apiVersion": "rbac.authorization.k8s.io/v1", "kind": "ClusterRoleBinding",
+                        "name": binding, "uid": "binding",
+                    }],
+                },
+                "spec": {"selector": {"app": "db"}, "ports": [{"port": 5000}]},
+            });
+            {
+                let mut index = worker.kube.index_mut();
+                let served = BTreeSet::from(["slimfaas".into()]);
+                index.set_served(served, Listing::AllExcept(BTreeMap::new()));
+                index.set_service(&"wake".into(), ServiceFacts::of(decoded(&service)));
+            }
+
+            worker.reconcile(&id);
+
+            assert_eq!(worker.functions.contains_key(&id), is_own, "{binding}");
+            assert_eq!(worker.leftovers(&id).unwrap().len(), usize::from(is_own));
+        }
     }
 }

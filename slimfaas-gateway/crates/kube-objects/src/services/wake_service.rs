@@ -104,3 +104,10 @@ pub(crate) fn function_of(service: &ObjectMeta) -> Option<FunctionId> {
     let name = service.annotations.as_ref()?.get(FUNCTION)?;
     Some(FunctionId::new(service.namespace.as_ref()?, name))
 }
+
+/// Returns the name of the ClusterRoleBinding that owns a wake Service.
+pub(crate) fn binding_of(service: &ObjectMeta) -> Option<Box<str>> {
+    let mut owners = service.owner_references.iter().flatten();
+    let owner = owners.find(|owner| owner.kind == "ClusterRoleBinding")?;
+    Some(owner.name.as_str().into())
+}

@@ -265,6 +265,14 @@ impl ServiceIndex {
         self.by_function.get(id).next().is_some()
     }
 
+    /// Returns the names of a function's wake Services that a ClusterRoleBinding owns.
+    pub(crate) fn wake_services_of(&self, id: &FunctionId, binding: &str) -> Vec<String> {
+        self.naming(id)
+            .filter(|service| service.binding.as_deref() == Some(binding))
+            .map(|service| service.traits.name.clone())
+            .collect()
+    }
+
     /// Returns the Services with this cluster IP.
     pub(super) fn at(&self, ip: IpAddr) -> impl Iterator<Item = &Arc<ServiceFacts>> {
         self.by_reference

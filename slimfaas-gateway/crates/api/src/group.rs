@@ -68,6 +68,9 @@ pub struct GroupSummary {
     pub state: FunctionState,
     /// The reason for the phase, without ages or callers.
     pub reason: String,
+    /// The members that a start or a stop waits for.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub awaited: Vec<String>,
     /// The members, sorted by name.
     pub members: Vec<MemberOverview>,
     /// See [`GroupOverview::advice`]. It also names the use that keeps each member awake.
@@ -87,15 +90,17 @@ pub struct MemberRequest {
 }
 
 impl GroupOverview {
-    /// Returns the state for people to read, in which a group with running pods is not asleep, and
-    /// one that waits for its first ready pod is not awake.
+    /// Returns the state for people to read, in which a group with running pods is not asleep, one
+    /// that waits for its first ready pod is not awake, and one that waits for a Job is not stopping.
     pub fn state_label(&self) -> &'static str {
         let ready = self.members.iter().map(|member| member.number_ready).max();
+        let is_stop_delayed = self.phase == GroupPhase::Stopping && self.awaited.is_empty();
         match (self.phase, self.run_mode) {
             (GroupPhase::Asleep, RunMode::Dry) => "Would sleep",
-            (GroupPhase::Stopping, RunMode::Dry) => "Would stop",
+            (GroupPhase::Stopping, RunMode::Dry) if !is_stop_delayed => "Would stop",
             (_, RunMode::Dry) => "Would stay up",
             _ if self.state == FunctionState::Attention => "Attention",
+            _ if is_stop_delayed => "Waiting to stop",
             (GroupPhase::Awake, _) if ready == Some(0) => "Starting",
             (GroupPhase::Asleep, _) if self.state == FunctionState::Awake => "Partly asleep",
             (phase, RunMode::Real) => phase.into(),

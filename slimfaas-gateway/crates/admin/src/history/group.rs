@@ -158,6 +158,7 @@ impl History {
             phase: group.phase,
             state: group.state,
             reason: group.reason,
+            awaited: group.awaited,
             members: group.members,
             advice: group.advice,
         };
@@ -757,6 +758,15 @@ mod tests {
             group.reason,
             "Not in use. Stays up because the Job backup is unfinished. Paused: db."
         );
+    }
+
+    #[test]
+    fn a_group_is_called_stopping_only_while_a_member_stops() {
+        let delayed = explain(GroupPhase::Stopping, &[], vec![member("web")]);
+        let stopping = explain(GroupPhase::Stopping, &["web"], vec![member("web")]);
+
+        assert_eq!(delayed.state_label(), "Waiting to stop");
+        assert_eq!(stopping.state_label(), "Stopping");
     }
 
     #[test]

@@ -275,7 +275,8 @@ impl History {
         let recorded = record.causes(DAYS_MAX, now);
         causes::add_to(&mut report, &recorded, &specs_of(members), timeout, None);
 
-        let remedy = report.kept_awake_by.first()?.remedy.as_ref()?;
+        let (main, _seconds) = recorded.first()?;
+        let remedy = causes::next_step(&report, main)?;
         let cause = report.obstacle?;
         let observed = span(Duration::from_secs(report.observed_seconds));
         Some(format!(

@@ -17,6 +17,9 @@ const RARE_SLEEP_RATIO: f64 = 0.25;
 /// Inactivity timeouts for which a group has to be observed before its sleep counts as rare.
 pub(super) const TIMEOUTS_OBSERVED_MIN: u32 = 3;
 
+/// Observation after which `slimfaas why` advises a schedule. A shorter one may include no night.
+const SCHEDULE_OBSERVED_MIN: Duration = Duration::from_hours(24);
+
 /// Last segments of the paths of health checks. The gateway must answer no other path in place of
 /// the application.
 const HEALTH_CHECKS: [&str; 6] = [
@@ -74,6 +77,19 @@ pub(super) fn add_to(
             seconds: unexplained,
             remedy: None,
         });
+    }
+}
+
+/// Returns the part of a report's advice on its `main` cause that `slimfaas why` gives unasked.
+pub(super) fn next_step(report: &GroupReport, main: &RecordedCause) -> Option<String> {
+    let advice = report.kept_awake_by.first()?.remedy.as_ref()?;
+    if Duration::from_secs(report.observed_seconds) >= SCHEDULE_OBSERVED_MIN {
+        return Some(advice.clone());
+    }
+
+    match main.kind {
+        CauseKind::Client => monitor_remedy(&client_of(main)),
+        CauseKind::Obstacle | CauseKind::Other => None,
     }
 }
 
@@ -187,13 +203,17 @@ mod tests {
 
     const TIMEOUT: Duration = Duration::from_secs(300);
 
-    fn report(request: &str, asleep_seconds: u64, awake_seconds: u64) -> GroupReport {
-        let cause = RecordedCause {
+    fn used_by(request: &str) -> RecordedCause {
+        RecordedCause {
             kind: CauseKind::Client,
             subject: "web".to_owned(),
             caller: "edge/traefik".to_owned(),
             example: request.to_owned(),
-        };
+        }
+    }
+
+    fn report(request: &str, asleep_seconds: u64, awake_seconds: u64) -> GroupReport {
+        let cause = used_by(request);
         let mut report = GroupReport {
             observed_seconds: asleep_seconds + awake_seconds,
             asleep_seconds,
@@ -279,6 +299,23 @@ mod tests {
         for request in ["POST /orders (curl)", "GET /", "GET /(curl)"] {
             let remedy = report(request, 0, 3600).kept_awake_by.remove(0).remedy;
             assert!(!remedy.unwrap().contains("NoWake"), "{request}");
+        }
+    }
+
+    #[test]
+    fn why_advises_a_schedule_only_after_a_day() {
+        for (request, hours, has_no_wake, has_schedule) in [
+            ("GET /page", 23, false, false),
+            ("GET /page", 24, false, true),
+            ("GET / (Gatus)", 1, true, false),
+            ("GET / (Gatus)", 24, true, true),
+        ] {
+            let report = report(request, 0, hours * 3600);
+
+            let step = next_step(&report, &used_by(request)).unwrap_or_default();
+
+            assert_eq!(step.contains("SlimFaas/NoWake"), has_no_wake, "{step}");
+            assert_eq!(step.contains("SlimFaas/Schedule"), has_schedule, "{step}");
         }
     }
 

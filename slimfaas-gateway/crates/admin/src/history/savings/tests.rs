@@ -382,8 +382,10 @@ async fn work_counts_in_a_dry_run_only_after_the_new_gateway_has_seen_a_use() {
 async fn advice_names_the_time_observed_and_ends_when_the_group_sleeps() {
     let cluster = cluster();
     let history = gateway(RunMode::Real, Some(Reason::Busy));
-    run(&history, &cluster, 2).await;
     let members = history.registry.view().functions().to_vec();
+    let monitor = UseExample::new(UseState::Open, 1, "GET /health", "");
+    members[0].live.examples.report_peers(Some(monitor));
+    run(&history, &cluster, 2).await;
 
     let advice = history.remedy_for(&members).unwrap();
     assert!(advice.starts_with("In 2 min of observation"), "{advice}");

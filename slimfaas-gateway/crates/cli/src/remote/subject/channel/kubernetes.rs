@@ -176,11 +176,7 @@ impl NamespaceChannel {
             })
             .max_by_key(|(_, group)| group.name == name)?;
 
-        let mut overview = json!(group);
-        overview["Namespace"] = json!(self.namespace);
-        overview["Awaited"] = json!([]);
-        overview["RelayedConnections"] = json!(0);
-        Some((key.clone(), overview))
+        Some((key.clone(), overview_of(&group, &self.namespace)))
     }
 
     async fn write_wish(&self, key: &str, mut wish: Wish) -> Result<()> {
@@ -246,6 +242,15 @@ impl NamespaceChannel {
     }
 }
 
+/// Adds the fields that a group's overview requires to its summary.
+fn overview_of(group: &GroupSummary, namespace: &str) -> Value {
+    let mut overview = json!(group);
+    overview["Namespace"] = json!(namespace);
+    overview["Awaited"] = json!(group.awaited);
+    overview["RelayedConnections"] = json!(0);
+    overview
+}
+
 /// The groups in the status of a namespace, and the functions outside of them.
 struct NamespaceStates {
     groups: Vec<GroupSummary>,
@@ -294,7 +299,25 @@ impl NamespaceStates {
 
 #[cfg(test)]
 mod tests {
+    use slimfaas_api::group::GroupOverview;
+
     use super::*;
+
+    #[test]
+    fn a_status_tells_a_stop_from_its_delay() {
+        for (awaited, expected) in [(json!(["web"]), "Stopping"), (json!([]), "Waiting to stop")] {
+            let stored = json!({
+                "Name": "shop", "Phase": "Stopping", "State": "Awake", "Reason": "Not in use.",
+                "Awaited": awaited, "Members": [], "Advice": [],
+            });
+            let summary: GroupSummary = serde_json::from_value(stored).unwrap();
+
+            let group: GroupOverview =
+                serde_json::from_value(overview_of(&summary, "staging")).unwrap();
+
+            assert_eq!(group.state_label(), expected);
+        }
+    }
 
     #[test]
     fn lists_the_groups_and_the_functions_of_a_status() {

@@ -142,6 +142,13 @@ impl Live {
         self.waking_request.lock().clone()
     }
 
+    /// Returns the latest waking request if a call that arrived at the Unix time `at_ms` belongs to
+    /// the same wake.
+    pub fn waking_request_around(&self, at_ms: u64) -> Option<WakingRequest> {
+        self.waking_request()
+            .filter(|request| request.at.abs_diff(at_ms) < SAME_WAKE_MS)
+    }
+
     /// Records that a browser waits for a page, at this gateway or at a peer.
     pub fn record_waiting_browser(&self, at: u64) {
         self.browser_waited_at.fetch_max(at, Ordering::Relaxed);

@@ -716,6 +716,14 @@ impl ListedReason<'_> {
                 " Open for {age}: {}. Sleep waits until it ends or is closed.",
                 example.client()
             );
+
+            // A sample has only a caller that was known at once, whereas a wake's record waits for it.
+            if example.request.is_empty()
+                && example.caller.is_empty()
+                && let Some(waking) = self.function.live.waking_request_around(example.at)
+            {
+                text += &format!(" It was woken by {}.", waking.text());
+            }
         }
 
         if self.up.reason == Reason::DirectConnections

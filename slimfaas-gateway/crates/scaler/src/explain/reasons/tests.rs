@@ -2,6 +2,7 @@ use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::keep_up::KeepUp;
 use slimfaas_model::scaling::group::RunMode;
 use slimfaas_model::scaling::workload::WorkloadState;
+use slimfaas_model::status::WakingRequest;
 use slimfaas_registry::{FunctionReport, Registry};
 use tokio::time::advance;
 
@@ -155,6 +156,28 @@ async fn counts_the_present_traffic() {
     let expected = "web is in use: 1 relayed connection open. Open for a few seconds: a \
                     connection from bank/web. Sleep waits until it ends or is closed.";
     assert_eq!(text_of_group(&[web]), expected);
+}
+
+#[tokio::test(start_paused = true)]
+async fn names_the_client_of_an_open_connection_by_the_wake_that_it_has_caused() {
+    let members = [plain("db", &[])];
+    let live = &members[0].live;
+    let woken_at = clock::unix_millis();
+    live.calls.in_flight.enter();
+    live.record_waking_request(WakingRequest::new(
+        woken_at,
+        "a TCP connection from tools/psql",
+    ));
+
+    for (delay_ms, is_named) in [(60_000, false), (1, true)] {
+        let relay = UseExample::new(UseState::Open, woken_at + delay_ms, "", "");
+        live.examples.report_peers(Some(relay));
+
+        let text = text_of_group(&members);
+        let sentence = "It was woken by a TCP connection from tools/psql.";
+        assert_eq!(text.contains(sentence), is_named, "{text}");
+    }
+    assert!(!text(&members[0], Callers).contains("tools"));
 }
 
 #[tokio::test(start_paused = true)]

@@ -699,7 +699,7 @@ pub fn describe_calendar(calendar: CalendarState, name: &str, now: u64) -> Optio
         Some(until) => {
             let until = u64::try_from(until.timestamp_millis()).unwrap_or(0);
             let left = Duration::from_millis(until.saturating_sub(now));
-            format!(" for another {}", hours_and_minutes(left))
+            format!(" for another {}", rest_of_period(left))
         }
         None => String::new(),
     };
@@ -729,9 +729,13 @@ pub fn describe_start(mode: WakeMode, ability: SleepAbility, name: &str) -> Stri
     }
 }
 
-/// Formats a remaining time to the nearest minute: `5 min`, `3 h`, `2 h 59 min`.
-fn hours_and_minutes(time: Duration) -> String {
-    let total_minutes = ((time.as_secs() + 30) / 60).max(1);
+/// Formats a time that follows "another": `40 s`, or to the nearest minute, as in `2 h 59 min`.
+fn rest_of_period(time: Duration) -> String {
+    let total_minutes = match time.as_secs() {
+        0..FEW_SECS => return "few seconds".to_owned(),
+        FEW_SECS..60 => return span(time),
+        secs => (secs + 30) / 60,
+    };
     match (total_minutes / 60, total_minutes % 60) {
         (0, minutes) => format!("{minutes} min"),
         (hours, 0) => format!("{hours} h"),

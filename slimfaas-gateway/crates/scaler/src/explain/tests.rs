@@ -496,6 +496,27 @@ fn a_dry_run_names_the_reason_that_lasts() {
 }
 
 #[test]
+fn a_hold_counts_down_through_its_last_minute() {
+    for (left_secs, expected) in [
+        (10_799, "3 h"),
+        (60, "1 min"),
+        (45, "40 s"),
+        (9, "few seconds"),
+    ] {
+        let end_millis = i64::try_from(NOW + left_secs * 1000).unwrap();
+        let calendar = CalendarState {
+            mode: WakeMode::Held,
+            until: chrono::DateTime::from_timestamp_millis(end_millis),
+        };
+
+        let text = describe_calendar(calendar, "web", NOW).unwrap();
+
+        let start = format!("Held awake for another {expected};");
+        assert!(text.starts_with(&start), "{text}");
+    }
+}
+
+#[test]
 fn names_the_mode_of_the_present_period() {
     for (mode, name) in [(WakeMode::Off, "Off by"), (WakeMode::OnClick, "OnClick by")] {
         let text = describe_calendar(CalendarState { mode, until: None }, "web", NOW).unwrap();

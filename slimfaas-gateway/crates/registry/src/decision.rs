@@ -271,6 +271,8 @@ pub enum Reason {
     Paused,
     /// The workload is a member that its owner has scaled to zero.
     StoppedByOwner,
+    /// The workload is a member that an autoscaler has scaled to zero.
+    StoppedByAutoscaler,
     /// A rollout is unfinished, or has ended within the inactivity timeout.
     Rollout,
     /// A rollout has failed. A stop would remove the pods that still work, and hide the failure.

@@ -541,6 +541,12 @@ impl Function {
         self.spec.pause == Some(Pause::Stopped) || self.workload.is_stopped_by_owner
     }
 
+    /// Returns whether the workload is a member that an autoscaler keeps at zero for its owner.
+    pub fn is_stopped_by_autoscaler(&self) -> bool {
+        self.workload
+            .is_stopped_by_autoscaler(self.autoscaler.as_deref())
+    }
+
     /// Returns the time at zero replicas by the sleep record, which outlives the gateways.
     pub fn asleep_for(&self, now_unix_ms: u64) -> Option<Duration> {
         if self.replicas_requested > 0 {

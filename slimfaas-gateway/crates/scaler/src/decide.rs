@@ -216,6 +216,9 @@ pub(crate) fn decide(input: &ScaleInput<'_>) -> Decision {
 /// Returns the replicas of a workload that its owner has taken out of the gateway's hands.
 fn target_by_owner(input: &ScaleInput<'_>) -> Option<Target> {
     let requested = input.replicas_requested;
+    if input.workload.is_stopped_by_autoscaler(input.autoscaler) {
+        return Some(Target::indefinite(requested, Reason::StoppedByAutoscaler));
+    }
     if input.workload.is_stopped_by_owner {
         return Some(Target::indefinite(requested, Reason::StoppedByOwner));
     }

@@ -583,6 +583,11 @@ impl ExplainInput<'_> {
             return format!("Stopped{because}. No request wakes it until you undo that.");
         }
 
+        if self.reason() == Some(&Reason::StoppedByAutoscaler) {
+            let because = self.and_because();
+            return format!("Stopped{because}. Only that autoscaler starts it.");
+        }
+
         if self.reason() == Some(&Reason::ScheduledOff)
             && let Some(text) = self.calendar_text()
         {

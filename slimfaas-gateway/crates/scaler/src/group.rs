@@ -337,9 +337,12 @@ fn stays_up_after_work(members: &[GroupMember<'_>]) -> bool {
 
 /// Returns whether members run, and the gateway has neither stopped nor frozen any.
 fn all_stay_up(decisions: &[Decision]) -> bool {
-    let mut managed = decisions
-        .iter()
-        .filter(|decision| decision.reason != Reason::StoppedByOwner);
+    let mut managed = decisions.iter().filter(|decision| {
+        !matches!(
+            decision.reason,
+            Reason::StoppedByOwner | Reason::StoppedByAutoscaler
+        )
+    });
     decisions.iter().any(Decision::wants_replicas)
         && managed.all(|decision| decision.wants_replicas() && decision.may_freeze == MayFreeze::No)
 }

@@ -47,6 +47,8 @@ pub(super) enum ScaleRefusal {
     Paused,
     #[error("its owner has scaled it to zero; scale it up")]
     StoppedByOwner,
+    #[error("an autoscaler such as KEDA keeps it at zero; give it a minimum of one replica")]
+    StoppedByAutoscaler,
     #[error("a dry run stops and starts nothing; set SlimFaas/DryRun=false on its Namespace")]
     DryRun,
     #[error("{0}")]
@@ -59,6 +61,7 @@ impl ScaleRefusal {
             Self::InvalidHold => StatusCode::BAD_REQUEST,
             Self::Paused
             | Self::StoppedByOwner
+            | Self::StoppedByAutoscaler
             | Self::DryRun
             | Self::StaysUp(_)
             | Self::HoldNotStored(ScaleError::Unsupported) => StatusCode::CONFLICT,
@@ -222,6 +225,11 @@ fn wakeable_member(members: &[Arc<Function>]) -> Result<&Function, ScaleRefusal>
         .any(|member| member.spec.pause == Some(Pause::Stopped))
     {
         Err(ScaleRefusal::Paused)
+    } else if members
+        .iter()
+        .any(|member| member.is_stopped_by_autoscaler())
+    {
+        Err(ScaleRefusal::StoppedByAutoscaler)
     } else {
         Err(ScaleRefusal::StoppedByOwner)
     }

@@ -209,6 +209,13 @@ fn describe_stop(dependency: &Function, dependent: &Function) -> Option<String> 
         ));
     }
 
+    if dependency.is_stopped_by_autoscaler() {
+        return Some(format!(
+            "an autoscaler such as KEDA keeps {name} at zero; give it a minimum of one replica, or \
+             remove it from SlimFaas/DependsOn"
+        ));
+    }
+
     if !is_stopped_by_owner {
         return None;
     }

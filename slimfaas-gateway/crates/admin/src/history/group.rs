@@ -45,6 +45,8 @@ struct GroupOutlook {
     still_up: Vec<String>,
     /// The members that their owner has scaled to zero.
     stopped_by_owner: Vec<String>,
+    /// The members that an autoscaler has scaled to zero.
+    stopped_by_autoscaler: Vec<String>,
     /// A sentence about a member that stays up for a limited time after the others have stopped.
     member_delay: Option<String>,
     /// The members that take long to start, without failing.
@@ -280,7 +282,14 @@ fn outlook(
         still_up: still_up(members, explanations),
         stopped_by_owner: members
             .iter()
-            .filter(|member| member.workload.is_stopped_by_owner)
+            .filter(|member| {
+                member.workload.is_stopped_by_owner && !member.is_stopped_by_autoscaler()
+            })
+            .map(|member| member.id.name.to_string())
+            .collect(),
+        stopped_by_autoscaler: members
+            .iter()
+            .filter(|member| member.is_stopped_by_autoscaler())
             .map(|member| member.id.name.to_string())
             .collect(),
         member_delay: reasons.describe_member_delay(detail),
@@ -360,6 +369,9 @@ fn describe_state(group: &GroupOverview, outlook: &GroupOutlook) -> String {
         return "Its owner has scaled it to zero. No request wakes it until you undo that."
             .to_owned();
     }
+    if outlook.stopped_by_owner.len() + outlook.stopped_by_autoscaler.len() == group.members.len() {
+        return format!("Stopped.{}", describe_left_stopped(outlook));
+    }
 
     if outlook.is_being_restored {
         return format!("{RESTORE_NOTICE}.");
@@ -384,9 +396,7 @@ fn describe_state(group: &GroupOverview, outlook: &GroupOutlook) -> String {
         );
     }
     text += &describe_ability(outlook.ability);
-    if let Some(names) = join_names(&outlook.stopped_by_owner) {
-        text += &format!(" Scaled to zero by their owner, so no request starts them: {names}.");
-    }
+    text += &describe_left_stopped(outlook);
     if let Some(names) = join_names(&outlook.slow_members) {
         text += &format!(" Slow to start: {names}.");
     }
@@ -394,6 +404,20 @@ fn describe_state(group: &GroupOverview, outlook: &GroupOutlook) -> String {
 
     let failing = member_list_suffix(group, "Failing", |member| member.failing);
     format!("{failing} {text}").trim_start().to_owned()
+}
+
+/// Returns a suffix that names the members at zero that no wake starts, or nothing.
+fn describe_left_stopped(outlook: &GroupOutlook) -> String {
+    let mut text = String::new();
+    for (actor, members) in [
+        ("their owner", &outlook.stopped_by_owner),
+        ("an autoscaler such as KEDA", &outlook.stopped_by_autoscaler),
+    ] {
+        if let Some(names) = join_names(members) {
+            text += &format!(" Scaled to zero by {actor}, so no request starts them: {names}.");
+        }
+    }
+    text
 }
 
 fn describe_dry_run(group: &GroupOverview, outlook: &GroupOutlook) -> String {
@@ -835,6 +859,30 @@ mod tests {
         let group = explain(GroupPhase::Asleep, &[], vec![web]);
 
         assert!(group.reason.contains("No request wakes it"), "{group:?}");
+    }
+
+    #[test]
+    fn does_not_blame_the_owner_for_the_zero_of_an_autoscaler() {
+        let mut worker = stopped("worker");
+        worker.workload.is_stopped_by_owner = true;
+        worker.workload.has_pausable_autoscaler = true;
+        let expected = "by an autoscaler such as KEDA, so no request starts them: worker.";
+
+        let beside_web = explain(
+            GroupPhase::Asleep,
+            &[],
+            vec![stopped("web"), worker.clone()],
+        );
+        let alone = explain(GroupPhase::Asleep, &[], vec![worker]);
+
+        assert!(beside_web.reason.contains("Wakes on the next request"));
+        assert!(!alone.reason.contains("Wakes"));
+        for reason in [beside_web.reason, alone.reason] {
+            assert!(
+                reason.ends_with(expected) && !reason.contains("owner"),
+                "{reason}"
+            );
+        }
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::autoscaler::Autoscaler;
 use super::group::ForcedStop;
 use super::operator::OperatedState;
 
@@ -86,6 +87,13 @@ impl WorkloadState {
     pub fn progress_deadline(&self) -> Duration {
         let limit = self.startup_limit.unwrap_or_default();
         limit.clamp(STARTUP_LIMIT_MIN, STARTUP_LIMIT_MAX)
+    }
+
+    /// Returns whether the zero of [`Self::is_stopped_by_owner`] is that of an autoscaler. KEDA
+    /// deletes the workload's `autoscaler` while it is paused.
+    pub fn is_stopped_by_autoscaler(&self, autoscaler: Option<&Autoscaler>) -> bool {
+        self.is_stopped_by_owner
+            && (self.has_pausable_autoscaler || autoscaler.is_some_and(Autoscaler::decides_zero))
     }
 
     /// Returns whether a pod has the role by which a Service selects.

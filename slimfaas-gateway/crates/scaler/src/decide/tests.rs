@@ -379,6 +379,34 @@ fn an_autoscaler_decides_between_one_and_many() {
 }
 
 #[test]
+fn a_zero_is_the_owners_unless_an_autoscaler_decides_it() {
+    let plain = Autoscaler {
+        name: "worker".into(),
+        is_keda: false,
+        replicas_min: 1,
+    };
+    let keda = Autoscaler {
+        is_keda: true,
+        ..plain.clone()
+    };
+    let spec = spec(0, 1);
+
+    for (autoscaler, is_pausable, expected) in [
+        (None, false, Reason::StoppedByOwner),
+        (Some(&plain), false, Reason::StoppedByOwner),
+        (Some(&keda), false, Reason::StoppedByAutoscaler),
+        (None, true, Reason::StoppedByAutoscaler),
+    ] {
+        let mut input = quiet(&spec);
+        input.autoscaler = autoscaler;
+        input.workload.is_stopped_by_owner = true;
+        input.workload.has_pausable_autoscaler = is_pausable;
+
+        assert_eq!(decide(&input).reason, expected);
+    }
+}
+
+#[test]
 fn triggers_do_not_change_the_replicas_of_an_autoscaler() {
     let autoscaler = hpa();
     let mut input = function(0, 1).running(5);

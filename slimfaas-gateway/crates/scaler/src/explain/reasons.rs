@@ -71,6 +71,7 @@ fn clause(reason: &Reason, spec: &FunctionSpec, it: &str) -> String {
         Reason::DryRun => format!("{it} is in a dry run"),
         Reason::Paused => "SlimFaas/Paused is Stopped".to_owned(),
         Reason::StoppedByOwner => format!("the owner has scaled {it} to zero"),
+        Reason::StoppedByAutoscaler => format!("an autoscaler such as KEDA keeps {it} at zero"),
         Reason::Rollout => format!("{it} has a new pod template"),
         Reason::FailedRollout => format!("{it} has a failed rollout"),
         Reason::HarmfulStop => format!("{it} is not safe to stop"),

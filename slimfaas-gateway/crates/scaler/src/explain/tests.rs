@@ -78,6 +78,15 @@ fn reasons(text: &str) -> Option<ReasonSummary> {
 }
 
 #[test]
+fn names_the_autoscaler_that_has_stopped_a_member() {
+    let stopped = decision(0, Reason::StoppedByAutoscaler);
+
+    let text = "Stopped because an autoscaler such as KEDA keeps it at zero. Only that autoscaler \
+                starts it.";
+    check(&function(0, 0, &stopped), Asleep, text);
+}
+
+#[test]
 fn says_why_it_sleeps() {
     let idle = decision(0, Reason::Idle);
     let mut input = function(0, 0, &idle);

@@ -178,6 +178,11 @@ impl RemoteCluster {
             .unwrap_or(self.client.default_namespace())
     }
 
+    /// Returns the namespace of `--namespace`, without the default of the kubeconfig.
+    pub(crate) fn selected(&self) -> Option<&str> {
+        self.namespace.as_deref()
+    }
+
     /// Finds a running gateway for the selected namespace, preferably a ready one.
     ///
     /// # Errors

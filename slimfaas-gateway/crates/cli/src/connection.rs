@@ -15,6 +15,7 @@ use http_body_util::Full;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use slimfaas_model::function::StoredPart;
 use slimfaas_model::spec::UpstreamProtocol;
 use slimfaas_platform::net;
 use slimfaas_platform::net::client::{self, OpenResponse};
@@ -164,11 +165,12 @@ impl RequestSubject {
         let Some(name) = &self.name else {
             return "";
         };
-        match name.rsplit_once('.') {
-            Some((_, namespace)) if Some(namespace) != scope => {
-                "; its namespace must have opted in, as by the label slimfaas.io/served-by=default"
-            }
-            _ => "; in another namespace, its name is NAME.NAMESPACE",
+        if scope.is_some() {
+            "; names are looked up only in the namespace of --namespace"
+        } else if name.contains('.') {
+            "; its namespace must have opted in, as by the label slimfaas.io/served-by=default"
+        } else {
+            "; in another namespace, its name is NAME.NAMESPACE"
         }
     }
 }
@@ -336,10 +338,14 @@ impl GatewayConnection {
         self.scope().is_none_or(|scope| scope == namespace)
     }
 
-    /// Returns `/{route}/{name}`. A name without a namespace gets the selected one.
+    /// Returns `/{route}/{name}`. A name gets the selected namespace unless it ends with that one,
+    /// since the name of a workload may contain dots.
     pub(super) fn path(&self, route: &str, name: &str) -> String {
+        let workload = name.trim_end_matches(StoredPart::Callbacks.suffix());
         match self.scope() {
-            Some(scope) if !name.contains('.') => format!("/{route}/{}.{scope}", encoded(name)),
+            Some(scope) if !workload.ends_with(&format!(".{scope}")) => {
+                format!("/{route}/{}.{scope}", encoded(name))
+            }
             _ => format!("/{route}/{}", encoded(name)),
         }
     }
@@ -557,13 +563,35 @@ mod tests {
     }
 
     #[test]
+    fn a_name_with_a_dot_stays_in_the_selected_namespace() {
+        for (name, scope, expected) in [
+            ("api", Some("staging"), "/status/api.staging"),
+            ("api.v2", Some("staging"), "/status/api.v2.staging"),
+            ("api.v2.staging", Some("staging"), "/status/api.v2.staging"),
+            ("api~callbacks", Some("qa"), "/status/api~callbacks.qa"),
+            ("api.qa~callbacks", Some("qa"), "/status/api.qa~callbacks"),
+            ("api.v2", None, "/status/api.v2"),
+        ] {
+            let gateway = GatewayConnection {
+                url: Uri::from_static(DEFAULT_URL),
+                token: None,
+                name: String::new(),
+                scope: scope.map(str::to_owned),
+                forwarding: JoinSet::new(),
+            };
+
+            assert_eq!(gateway.path("status", name), expected);
+        }
+    }
+
+    #[test]
     fn an_unknown_name_gets_the_hint_that_it_has_not_followed() {
         for (name, scope, expected) in [
             ("pay", None, "NAME.NAMESPACE"),
-            ("pay", Some("shop"), "NAME.NAMESPACE"),
-            ("pay.shop", Some("shop"), "NAME.NAMESPACE"),
+            ("pay", Some("shop"), "--namespace"),
+            ("pay.shop", Some("shop"), "--namespace"),
             ("pay.bank", None, "served-by=default"),
-            ("pay.bank", Some("shop"), "served-by=default"),
+            ("pay.bank", Some("shop"), "--namespace"),
         ] {
             let subject = RequestSubject::new("the function", Some(name)).part("a replica");
             let hint = subject.namespace_hint(scope);

@@ -39,7 +39,15 @@ pub(super) async fn open(
     };
 
     let named = subject.rsplit_once('.').map(|(_, namespace)| namespace);
-    for namespace in named.into_iter().chain([cluster.namespace()]) {
+    let selected = Some(cluster.namespace());
+    let candidates = match &forwarded {
+        Ok(gateway) if gateway.scope().is_some() => [selected, None],
+        // The option may name the gateways' namespace, which this user may not read.
+        Err(_) if cluster.selected().is_some() => [selected, named],
+        Ok(_) | Err(_) => [named, selected],
+    };
+
+    for namespace in candidates.into_iter().flatten() {
         let api = Api::<ConfigMap>::namespaced(cluster.client(), namespace);
         match with_timeout(api.get(STATUS)).await {
             Ok(status) => check_age(&status.data.unwrap_or_default())?,

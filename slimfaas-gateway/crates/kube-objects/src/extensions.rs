@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use http::Uri;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind};
@@ -95,10 +96,13 @@ pub enum CalledService {
     At(IpAddr),
     /// By a port of any host, which may be a node.
     NodePort(u16),
+    /// By a host that any number of Services and Ingresses may claim: a name, a wildcard, or one of
+    /// the `externalIPs`.
+    Host(Arc<str>),
 }
 
 impl CalledService {
-    /// Returns the references to a Service that do not show its namespace.
+    /// Returns the addresses and node ports that the cluster has assigned to a Service.
     pub fn without_name(service: &ServiceTraits) -> impl Iterator<Item = Self> {
         let addresses = service.addresses.iter().chain(&service.balancer_addresses);
         let node_ports = service.node_ports.iter().copied().map(Self::NodePort);
@@ -113,6 +117,7 @@ fn called_services(config: &Value) -> Vec<CalledService> {
         .and_then(|url| url.parse::<Uri>().ok())
     {
         let mut services = Vec::from_iter(url.host().and_then(service_at));
+        services.extend(url.host().into_iter().flat_map(claimed_hosts));
         services.extend(url.port_u16().map(CalledService::NodePort));
         return services;
     }
@@ -124,6 +129,21 @@ fn called_services(config: &Value) -> Vec<CalledService> {
         }
         _ => Vec::new(),
     }
+}
+
+/// Returns the forms in which a Service or an Ingress can claim a host.
+fn claimed_hosts(host: &str) -> Vec<CalledService> {
+    if let Ok(address) = host.trim_matches(['[', ']']).parse::<IpAddr>() {
+        return vec![CalledService::Host(address.to_string().into())];
+    }
+
+    let name = host.trim_end_matches('.').to_ascii_lowercase();
+    let mut hosts = vec![CalledService::Host(name.as_str().into())];
+    // The wildcard of an Ingress stands for one label.
+    if let Some((_, domain)) = name.split_once('.') {
+        hosts.push(CalledService::Host(format!("*.{domain}").into()));
+    }
+    hosts
 }
 
 /// Returns the Service of a host that is an address, `NAME.NAMESPACE`, or has the labels
@@ -144,7 +164,7 @@ fn service_at(host: &str) -> Option<CalledService> {
     }
 }
 
-/// An object by which the API server calls at least one Service.
+/// An object by which the API server may call a Service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExtensionFacts {
     /// UID of the object.
@@ -183,6 +203,12 @@ mod tests {
         CalledService::Named(FunctionId::new("shop", "policy"))
     }
 
+    fn without_hosts(facts: Option<ExtensionFacts>) -> BTreeSet<CalledService> {
+        let mut services = facts.map(|facts| facts.services).unwrap_or_default();
+        services.retain(|called| !matches!(called, CalledService::Host(_)));
+        services
+    }
+
     #[test]
     fn finds_the_service_of_each_kind() {
         let service = json!({"namespace": "shop", "name": "policy"});
@@ -193,11 +219,11 @@ mod tests {
             "webhooks": [by_url, webhook],
             "spec": {"service": service, "conversion": {"webhook": webhook}},
         });
-        let unrelated = json!({"metadata": {"uid": "2", "name": "two"}, "webhooks": [by_url]});
+        let unrelated = json!({"metadata": {"uid": "2", "name": "two"}, "webhooks": []});
 
         for kind in ExtensionKind::ALL {
-            let facts = ExtensionFacts::of(kind, decoded(&object)).unwrap();
-            assert_eq!(facts.services, [policy_service()].into());
+            let facts = ExtensionFacts::of(kind, decoded(&object));
+            assert_eq!(without_hosts(facts), [policy_service()].into());
             assert_eq!(ExtensionFacts::of(kind, decoded(&unrelated)), None);
         }
 
@@ -226,7 +252,7 @@ mod tests {
         let facts = ExtensionFacts::of(ExtensionKind::MutatingWebhooks, outlined(&object));
 
         let last = CalledService::Named(FunctionId::new("shop", "last"));
-        assert_eq!(facts.unwrap().services, [policy_service(), last].into());
+        assert_eq!(without_hosts(facts), [policy_service(), last].into());
     }
 
     #[test]
@@ -258,7 +284,7 @@ mod tests {
             });
 
             let facts = ExtensionFacts::of(ExtensionKind::ValidatingWebhooks, decoded(&object));
-            let mut services = facts.map(|facts| facts.services).unwrap_or_default();
+            let mut services = without_hosts(facts);
             services.remove(&CalledService::NodePort(8443));
 
             let expected = BTreeSet::from_iter(is_found.then(policy_service));

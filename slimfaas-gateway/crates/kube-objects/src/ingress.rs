@@ -1,7 +1,7 @@
-//! An Ingress whose load balancer sends its clients straight to the pods of its Services. Pure.
+//! An Ingress, reduced to its hosts and to the targets of its load balancer. Pure.
 //!
-//! Such a load balancer does not follow a switch to the gateways. Controllers that run in the
-//! cluster do, so their Ingresses are not kept.
+//! A host may be that of a webhook. A load balancer that sends its clients straight to the pods
+//! does not follow a switch to the gateways, unlike a controller that runs in the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,13 +26,30 @@ const BACKENDS_MAX: usize = 100;
 /// Maximum length of a Service's name. The names in annotations are not validated.
 const NAME_BYTES_MAX: usize = 63;
 
-/// One Ingress, reduced to the Services whose pods its load balancer may target.
+/// One Ingress, reduced to the Services that it leads to.
 #[derive(Debug, PartialEq)]
 pub struct IngressFacts {
     /// UID of the Ingress.
     pub uid: Uid,
     /// Namespace of the Ingress and its Services.
     pub namespace: Arc<str>,
+    /// The hosts of its rules, each with a Service that serves some of its paths.
+    pub routes: Box<[IngressRoute]>,
+    pod_balancer: Option<PodBalancer>,
+}
+
+/// A host of an Ingress, and one of its backends.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct IngressRoute {
+    /// The host, which may begin with the wildcard `*.`.
+    pub host: Arc<str>,
+    /// Name of the Service.
+    pub service: Arc<str>,
+}
+
+/// A load balancer that may target pods.
+#[derive(Debug, PartialEq)]
+struct PodBalancer {
     targets: IngressTargets,
     backends: IngressBackends,
 }
@@ -53,14 +70,42 @@ enum IngressBackends {
 }
 
 impl IngressFacts {
-    /// Extracts the facts, or returns `None` if the load balancer does not target pods.
+    /// Extracts the facts, or returns `None` if the Ingress has no host and targets no pods.
     pub fn of(object: Ingress) -> Option<Self> {
         let annotations = object.metadata.annotations.unwrap_or_default();
         let spec = object.spec?;
-        let targets = read_targets(&annotations, &spec)?;
+        let routes = read_routes(&spec);
+        let pod_balancer = PodBalancer::of(&annotations, spec);
+        if routes.is_empty() && pod_balancer.is_none() {
+            return None;
+        }
+
+        Some(Self {
+            uid: object.metadata.uid?.into(),
+            namespace: object.metadata.namespace?.into(),
+            routes,
+            pod_balancer,
+        })
+    }
+
+    /// Returns whether the load balancer may register the pods of any Service.
+    pub fn may_target_pods(&self) -> bool {
+        self.pod_balancer.is_some()
+    }
+
+    /// Returns whether the load balancer registers the pods of a Service of its namespace.
+    pub fn targets_pods_of(&self, service: &ServiceFacts) -> bool {
+        let balancer = self.pod_balancer.as_ref();
+        balancer.is_some_and(|balancer| balancer.targets_pods_of(service))
+    }
+}
+
+impl PodBalancer {
+    fn of(annotations: &BTreeMap<String, String>, spec: IngressSpec) -> Option<Self> {
+        let targets = read_targets(annotations, &spec)?;
 
         let mut names = services_in_spec(spec);
-        names.extend(services_in_actions(&annotations));
+        names.extend(services_in_actions(annotations));
         names.retain(|name| name.len() <= NAME_BYTES_MAX);
         let backends = if names.len() > BACKENDS_MAX {
             IngressBackends::Any
@@ -68,16 +113,10 @@ impl IngressFacts {
             IngressBackends::Named(names)
         };
 
-        Some(Self {
-            uid: object.metadata.uid?.into(),
-            namespace: object.metadata.namespace?.into(),
-            targets,
-            backends,
-        })
+        Some(Self { targets, backends })
     }
 
-    /// Returns whether the load balancer registers the pods of a Service of its namespace.
-    pub fn targets_pods_of(&self, service: &ServiceFacts) -> bool {
+    fn targets_pods_of(&self, service: &ServiceFacts) -> bool {
         if let IngressBackends::Named(names) = &self.backends
             && !names.contains(&service.traits.name)
         {
@@ -90,6 +129,25 @@ impl IngressFacts {
             BalancerTargets::Either => self.targets == IngressTargets::Pods,
         }
     }
+}
+
+fn read_routes(spec: &IngressSpec) -> Box<[IngressRoute]> {
+    let mut routes = BTreeSet::new();
+    for rule in spec.rules.iter().flatten() {
+        let Some(host) = rule.host.as_deref().map(Arc::<str>::from) else {
+            continue;
+        };
+
+        let paths = rule.http.iter().flat_map(|http| &http.paths);
+        let backends = paths.map(|path| &path.backend).chain(&spec.default_backend);
+        for service in backends.filter_map(|backend| backend.service.as_ref()) {
+            routes.insert(IngressRoute {
+                host: Arc::clone(&host),
+                service: service.name.as_str().into(),
+            });
+        }
+    }
+    routes.into_iter().collect()
 }
 
 fn read_targets(

@@ -49,6 +49,8 @@ pub struct ServiceFacts {
     pub ip_families: Vec<String>,
     /// Where a load balancer sends the Service's clients.
     pub balancer_targets: BalancerTargets,
+    /// Its `externalIPs` in their canonical form, and the host names of its load balancer.
+    pub external_hosts: Box<[Arc<str>]>,
     /// The index also sets `has_pod_load_balancer` if an Ingress is the reason, and `has_subsets`.
     pub traits: ServiceTraits,
 }
@@ -126,6 +128,7 @@ impl ServiceFacts {
             includes_unready_pods: spec.publish_not_ready_addresses == Some(true),
             ip_families: spec.ip_families.take().unwrap_or_default(),
             balancer_targets,
+            external_hosts: external_hosts(&spec, object.status.as_ref()),
             traits: read_traits(metadata.name?, balancer_targets, spec, object.status),
         })
     }
@@ -209,6 +212,21 @@ fn read_traits(
         has_pod_load_balancer: balancer_targets == BalancerTargets::Pods,
         has_subsets: false,
     }
+}
+
+fn external_hosts(spec: &ServiceSpec, status: Option<&ServiceStatus>) -> Box<[Arc<str>]> {
+    let mut hosts: Vec<Arc<str>> = Vec::new();
+    for text in spec.external_ips.iter().flatten() {
+        if let Ok(address) = text.parse::<IpAddr>() {
+            hosts.push(address.to_string().into());
+        }
+    }
+
+    let entries = status.and_then(|status| status.load_balancer.as_ref()?.ingress.as_ref());
+    for entry in entries.into_iter().flatten() {
+        hosts.extend(entry.hostname.as_deref().map(Arc::from));
+    }
+    hosts.into_boxed_slice()
 }
 
 fn balancer_addresses(status: Option<ServiceStatus>) -> Vec<IpAddr> {

@@ -423,22 +423,39 @@ impl Index {
         // Once such a Service is gone, nothing else relates its webhook to the members that it kept up.
         let has_called_address = versions
             .iter()
-            .any(|facts| self.extensions.calls_address_of(&facts.traits));
+            .any(|facts| self.extensions.calls_address_of(facts));
 
         self.services_changed(&versions, |workload, _| {
             has_called_address || versions.iter().any(|facts| workload.is_selected_by(facts))
         })
     }
 
-    /// Stores an Ingress, and returns the functions whose Services it changes.
+    /// Stores an Ingress, and returns the functions whose Services it changes, or that it may
+    /// put behind a webhook.
     pub(crate) fn put_ingress(&mut self, ingress: IngressFacts) -> Vec<FunctionId> {
+        let former = self.services.ingress(&ingress.uid);
+        if former == Some(&ingress) {
+            return Vec::new();
+        }
+
+        let mut affected = self.extensions.affected_by(&self.workloads, &ingress);
+        if let Some(former) = former {
+            affected.extend(self.extensions.affected_by(&self.workloads, former));
+        }
         let changed = self.services.put_ingress(ingress);
-        self.traits_changed(&changed)
+        affected.extend(self.traits_changed(&changed));
+        affected
     }
 
     pub(crate) fn remove_ingress(&mut self, uid: &Uid) -> Vec<FunctionId> {
+        let Some(former) = self.services.ingress(uid) else {
+            return Vec::new();
+        };
+
+        let mut affected = self.extensions.affected_by(&self.workloads, former);
         let changed = self.services.remove_ingress(uid);
-        self.traits_changed(&changed)
+        affected.extend(self.traits_changed(&changed));
+        affected
     }
 
     /// Stores a DestinationRule, which takes effect with [`Self::apply_subset_rules`].

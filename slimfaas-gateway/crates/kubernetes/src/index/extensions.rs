@@ -6,7 +6,9 @@ use std::sync::Arc;
 
 use slimfaas_config::annotations::SAFE_TO_STOP;
 use slimfaas_kube_objects::extensions::{CalledService, ExtensionFacts};
+use slimfaas_kube_objects::ingress::IngressFacts;
 use slimfaas_kube_objects::object::Uid;
+use slimfaas_kube_objects::services::ServiceFacts;
 use slimfaas_kube_objects::workload::Workload;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::plan::{BoundService, ServiceTraits};
@@ -67,24 +69,43 @@ impl ApiExtensions {
             return true;
         }
 
-        // Addresses and ports sort after names. Few extensions have one, whereas Services can be many.
+        // The other references sort after names. Few extensions have one, whereas Services can be many.
         let first_address = CalledService::At(Ipv4Addr::UNSPECIFIED.into());
         self.by_service
             .starting_at(first_address)
-            .flat_map(|(called, _)| namespaces_of(called, services))
-            .any(|called| *called == *namespace)
+            .any(|(called, _)| leads_into(called, namespace, services))
     }
 
-    /// Returns whether the API server calls a Service by an address or a node port.
-    pub(super) fn calls_address_of(&self, service: &ServiceTraits) -> bool {
-        CalledService::without_name(service)
-            .any(|called| self.by_service.get(&called).next().is_some())
+    /// Returns whether the API server calls a Service by an address, a node port or its own host.
+    pub(super) fn calls_address_of(&self, service: &ServiceFacts) -> bool {
+        let hosts = service.external_hosts.iter().cloned();
+        CalledService::without_name(&service.traits)
+            .chain(hosts.map(CalledService::Host))
+            .any(|called| self.calls(&called))
+    }
+
+    /// Returns the functions whose plans depend on a version of an Ingress.
+    pub(super) fn affected_by(
+        &self,
+        workloads: &WorkloadIndex,
+        ingress: &IngressFacts,
+    ) -> Vec<FunctionId> {
+        let mut hosts = ingress.routes.iter().map(|route| Arc::clone(&route.host));
+        if !hosts.any(|host| self.calls(&CalledService::Host(host))) {
+            return Vec::new();
+        }
+        function_ids(workloads.in_namespace(&ingress.namespace))
+    }
+
+    fn calls(&self, called: &CalledService) -> bool {
+        self.by_service.get(called).next().is_some()
     }
 
     /// Returns the title of an extension that calls one of a workload's `services`, unless the
     /// workload itself consents to a stop.
     pub(super) fn calling(
         &self,
+        index: &ServiceIndex,
         workload: &Workload,
         spec: &FunctionSpec,
         services: &[BoundService<'_>],
@@ -93,15 +114,42 @@ impl ApiExtensions {
             return None;
         }
 
+        let namespace = &*workload.id.namespace;
         let uid = services
             .iter()
-            .flat_map(|bound| references_to(&workload.id.namespace, bound.service))
-            .find_map(|called| self.by_service.get(&called).next())?;
+            .flat_map(|bound| references_to(namespace, bound.service))
+            .find_map(|called| self.by_service.get(&called).next())
+            .or_else(|| self.calling_by_host(index, namespace, services))?;
         Some(self.by_uid.get(uid)?.title.as_str())
+    }
+
+    /// Returns an extension whose host leads to one of `services`.
+    fn calling_by_host(
+        &self,
+        index: &ServiceIndex,
+        namespace: &str,
+        services: &[BoundService<'_>],
+    ) -> Option<&Uid> {
+        for (called, uid) in self.by_service.starting_at(CalledService::Host("".into())) {
+            let CalledService::Host(host) = called else {
+                continue;
+            };
+            if !leads_into(called, namespace, index) {
+                continue;
+            }
+
+            for bound in services {
+                let id = FunctionId::new(namespace, &bound.service.name);
+                if index.behind_host(host, id.clone()).next() == Some(&id) {
+                    return Some(uid);
+                }
+            }
+        }
+        None
     }
 }
 
-/// Returns all ways to refer to a Service.
+/// Returns the ways to refer to a Service that no other Service can claim.
 fn references_to(namespace: &str, service: &ServiceTraits) -> impl Iterator<Item = CalledService> {
     let name = CalledService::Named(FunctionId::new(namespace, &service.name));
     std::iter::once(name).chain(CalledService::without_name(service))
@@ -114,7 +162,23 @@ fn namespaces_of(called: &CalledService, services: &ServiceIndex) -> Vec<Arc<str
             .called_as(called)
             .map(|service| service.namespace.as_str().into())
             .collect(),
+        CalledService::Host(host) => services
+            .behind_host(host, FunctionId::default())
+            .map(|service| Arc::clone(&service.namespace))
+            .collect(),
     }
+}
+
+/// Returns whether a reference leads into a namespace, without visiting the claims of other tenants.
+fn leads_into(called: &CalledService, namespace: &str, services: &ServiceIndex) -> bool {
+    let CalledService::Host(host) = called else {
+        let namespaces = namespaces_of(called, services);
+        return namespaces.iter().any(|other| **other == *namespace);
+    };
+
+    let first = FunctionId::new(namespace, "");
+    let service = services.behind_host(host, first).next();
+    service.is_some_and(|service| *service.namespace == *namespace)
 }
 
 /// Returns whether a workload has its own consent to a stop. That of a Namespace is about data, and

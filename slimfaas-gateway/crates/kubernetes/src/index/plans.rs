@@ -63,7 +63,9 @@ pub(super) fn plan_assuming(
             parsed,
         ),
         caller_conflict: index.policies.caller_conflict(id),
-        api_extension: index.extensions.calling(workload, &parsed.spec, &services),
+        api_extension: index
+            .extensions
+            .calling(&index.services, workload, &parsed.spec, &services),
         api_extension_of_group: api_extension_of_group(index, workload, &parsed.spec),
         oversized_object: index
             .namespaces
@@ -115,7 +117,9 @@ fn api_extension_of_group<'a>(
     members.find_map(|TrackedWorkload { workload, parsed }| {
         let parsed = parsed.as_ref()?;
         let services = bound_services(index, &workload.id, parsed);
-        index.extensions.calling(workload, &parsed.spec, &services)
+        index
+            .extensions
+            .calling(&index.services, workload, &parsed.spec, &services)
     })
 }
 

@@ -1,4 +1,4 @@
-//! Holds the Services, and the Ingresses and DestinationRules whose clients choose pods themselves.
+//! Holds the Services, and the Ingresses and DestinationRules that lead to them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use slimfaas_kube_objects::destination_rule::RuleHost;
 use slimfaas_kube_objects::extensions::CalledService;
-use slimfaas_kube_objects::ingress::IngressFacts;
+use slimfaas_kube_objects::ingress::{IngressFacts, IngressRoute};
 use slimfaas_kube_objects::object::Uid;
 use slimfaas_kube_objects::services::{BalancerTargets, ServiceFacts};
 use slimfaas_kube_objects::workload::Workload;
@@ -37,12 +37,15 @@ pub(crate) struct ServiceIndex {
     by_namespace: BTreeMap<String, BTreeMap<Uid, Arc<ServiceFacts>>>,
     /// The Services by their cluster IPs, the IPs of their load balancers, and their node ports.
     by_reference: MultiMap<CalledService, Uid>,
+    /// The Services that a host leads to, each with the Services and Ingresses that say so. Any
+    /// tenant can claim any host, so a plan looks only at the entries of its own namespace.
+    by_host: MultiMap<(Arc<str>, FunctionId), Uid>,
     /// Wake Services and those without a selector, by the function that they name.
     by_function: MultiMap<FunctionId, Uid>,
     /// The workloads that a Service selects, by namespace; cleared when they may have changed.
     selected_workloads: BTreeMap<String, BTreeMap<Uid, Vec<Uid>>>,
-    /// The Ingresses whose load balancers target pods.
     ingresses: BTreeMap<Uid, IngressFacts>,
+    /// The Ingresses whose load balancers target pods.
     ingresses_by_namespace: MultiMap<Arc<str>, Uid>,
     /// The number of those Ingresses that target the pods of each Service.
     ingress_counts: Tally<Uid, usize>,
@@ -98,6 +101,9 @@ impl ServiceIndex {
             for reference in CalledService::without_name(&old.traits) {
                 self.by_reference.remove(&reference, uid);
             }
+            for host in &old.external_hosts {
+                self.by_host.remove(&host_key(host, old), uid);
+            }
             if let Some(selected) = self.selected_workloads.get_mut(&old.namespace) {
                 selected.remove(uid);
             }
@@ -107,6 +113,9 @@ impl ServiceIndex {
             others.insert(Uid::clone(uid), Arc::clone(new));
             for reference in CalledService::without_name(&new.traits) {
                 self.by_reference.insert(reference, Uid::clone(uid));
+            }
+            for host in &new.external_hosts {
+                self.by_host.insert(host_key(host, new), Uid::clone(uid));
             }
         }
 
@@ -123,32 +132,49 @@ impl ServiceIndex {
 
     /// Stores an Ingress, and returns the Services that it changes.
     pub(super) fn put_ingress(&mut self, ingress: IngressFacts) -> Vec<ServiceVersions> {
-        if self.ingresses.get(&ingress.uid) == Some(&ingress) {
-            return Vec::new();
-        }
-
         let namespace = Arc::clone(&ingress.namespace);
         let uid = Uid::clone(&ingress.uid);
-        self.take_ingress(&uid);
+        let former = self.take_ingress(&uid);
+        let may_change_traits =
+            ingress.may_target_pods() || former.is_some_and(|former| former.may_target_pods());
+
+        for route in &ingress.routes {
+            self.by_host
+                .insert(route_key(&namespace, route), Uid::clone(&uid));
+        }
         for service in self.targets_of(&ingress) {
             self.ingress_counts.add(service, 1);
         }
-        self.ingresses.insert(Uid::clone(&uid), ingress);
-        self.ingresses_by_namespace
-            .insert(Arc::clone(&namespace), uid);
+        if ingress.may_target_pods() {
+            self.ingresses_by_namespace
+                .insert(Arc::clone(&namespace), Uid::clone(&uid));
+        }
+        self.ingresses.insert(uid, ingress);
+
+        if !may_change_traits {
+            return Vec::new();
+        }
         self.update_traits(&namespace)
+    }
+
+    pub(super) fn ingress(&self, uid: &Uid) -> Option<&IngressFacts> {
+        self.ingresses.get(uid)
     }
 
     pub(super) fn remove_ingress(&mut self, uid: &Uid) -> Vec<ServiceVersions> {
         match self.take_ingress(uid) {
-            Some(removed) => self.update_traits(&removed.namespace),
-            None => Vec::new(),
+            Some(removed) if removed.may_target_pods() => self.update_traits(&removed.namespace),
+            _ => Vec::new(),
         }
     }
 
     fn take_ingress(&mut self, uid: &Uid) -> Option<IngressFacts> {
         let ingress = self.ingresses.remove(uid)?;
         self.ingresses_by_namespace.remove(&ingress.namespace, uid);
+        for route in &ingress.routes {
+            self.by_host
+                .remove(&route_key(&ingress.namespace, route), uid);
+        }
         for service in self.targets_of(&ingress) {
             self.ingress_counts.remove(&service, 1);
         }
@@ -156,6 +182,9 @@ impl ServiceIndex {
     }
 
     fn targets_of(&self, ingress: &IngressFacts) -> Vec<Uid> {
+        if !ingress.may_target_pods() {
+            return Vec::new();
+        }
         self.in_namespace(&ingress.namespace)
             .filter(|service| ingress.targets_pods_of(service))
             .map(|service| Uid::clone(&service.uid))
@@ -291,6 +320,19 @@ impl ServiceIndex {
             .filter_map(|uid| self.by_uid.get(uid))
     }
 
+    /// Returns the Services that a host leads to, in order, from `first` or the next after it.
+    pub(super) fn behind_host<'a>(
+        &'a self,
+        host: &'a Arc<str>,
+        first: FunctionId,
+    ) -> impl Iterator<Item = &'a FunctionId> {
+        self.by_host
+            .starting_at((Arc::clone(host), first))
+            .map(|(key, _)| key)
+            .take_while(move |(other, _)| other == host)
+            .map(|(_, service)| service)
+    }
+
     /// Caches the workloads that a Service selects. A new entry costs a scan of its namespace.
     pub(super) fn find_selected_workloads(
         &mut self,
@@ -326,4 +368,17 @@ impl ServiceIndex {
     pub(super) fn forget_selected_workloads(&mut self, namespace: &str) {
         self.selected_workloads.remove(namespace);
     }
+}
+
+fn host_key(host: &Arc<str>, service: &ServiceFacts) -> (Arc<str>, FunctionId) {
+    let id = FunctionId::new(&service.namespace, &service.traits.name);
+    (Arc::clone(host), id)
+}
+
+fn route_key(namespace: &Arc<str>, route: &IngressRoute) -> (Arc<str>, FunctionId) {
+    let id = FunctionId {
+        namespace: Arc::clone(namespace),
+        name: Arc::clone(&route.service),
+    };
+    (Arc::clone(&route.host), id)
 }

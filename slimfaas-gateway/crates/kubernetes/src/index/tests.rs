@@ -1422,13 +1422,18 @@ fn a_webhook_behind_a_load_balancer_or_a_node_port_keeps_its_group_up() {
                 {"name": "https", "port": 443, "targetPort": 5000, "nodePort": 30443},
                 {"name": "other", "port": 444, "targetPort": 5000, "nodePort": 8443},
             ],
+            "externalIPs": ["198.51.100.7", "2001:db8:0::7"],
         },
-        "status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.7"}]}},
+        "status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.7"}, {"hostname": "a.elb.example"}]}},
     });
 
     for (url, is_called) in [
         ("https://192.0.2.7/validate", true),
         ("https://192.0.2.8/validate", false),
+        ("https://198.51.100.7/validate", true),
+        ("https://[2001:DB8::7]/validate", true),
+        ("https://A.elb.example./validate", true),
+        ("https://b.elb.example/validate", false),
         ("https://192.0.2.8:30443", true),
         ("https://nodes.cluster.example:30443", true),
         ("https://nodes.cluster.example:8443", true),
@@ -1440,12 +1445,7 @@ fn a_webhook_behind_a_load_balancer_or_a_node_port_keeps_its_group_up() {
         }
         index.set_service(&uid("s"), ServiceFacts::of(decoded(&service)));
 
-        let webhook = json!({
-            "metadata": {"uid": "w", "name": "policy"},
-            "webhooks": [{"clientConfig": {"url": url}}],
-        });
-        let facts = ExtensionFacts::of(ExtensionKind::ValidatingWebhooks, decoded(&webhook));
-        let affected = index.set_extension(&uid("w"), facts);
+        let affected = index.set_extension(&uid("w"), webhook_at(url));
 
         let conflicts = index.plan(&id("policy")).unwrap().conflicts;
         let stays_up = conflicts
@@ -1453,6 +1453,63 @@ fn a_webhook_behind_a_load_balancer_or_a_node_port_keeps_its_group_up() {
             .any(|conflict| matches!(conflict, Conflict::CalledByApiServer(_)));
         assert_eq!(stays_up, is_called, "{url}: {conflicts:?}");
         assert_eq!(affected.contains(&id("db")), is_called, "{url}");
+
+        let affected = index.set_service(&uid("s"), None);
+        assert_eq!(affected.contains(&id("db")), is_called, "{url}");
+        assert!(!index.extensions.calls_into(DEMO, &index.services));
+    }
+}
+
+fn webhook_at(url: &str) -> Option<ExtensionFacts> {
+    let webhook = json!({
+        "metadata": {"uid": "w", "name": "policy"},
+        "webhooks": [{"clientConfig": {"url": url}}],
+    });
+    ExtensionFacts::of(ExtensionKind::ValidatingWebhooks, decoded(&webhook))
+}
+
+#[test]
+fn a_webhook_behind_an_ingress_keeps_its_group_up_for_as_long_as_the_ingress_exists() {
+    fn has_conflict(index: &Index, name: &str, is_wanted: fn(&Conflict) -> bool) -> bool {
+        let conflicts = index.plan(&id(name)).unwrap().conflicts;
+        conflicts.iter().any(is_wanted)
+    }
+    fn stays_up(index: &Index) -> [bool; 2] {
+        [
+            has_conflict(index, "policy", |conflict| {
+                matches!(conflict, Conflict::CalledByApiServer(_))
+            }),
+            has_conflict(index, "db", |conflict| {
+                matches!(conflict, Conflict::BehindApiExtension(_))
+            }),
+        ]
+    }
+
+    for (namespace, host, backend, is_called) in [
+        (DEMO, "policy.example.com", "front", true),
+        (DEMO, "*.example.com", "front", true),
+        (DEMO, "shop.example.com", "front", false),
+        (DEMO, "policy.example.com", "another", false),
+        ("other", "policy.example.com", "front", false),
+    ] {
+        let mut index = index_with_group();
+        for name in ["policy", "db"] {
+            index.put_workload(stateful_set(name, name));
+        }
+        index.set_service(&uid("s"), service(DEMO, "policy"));
+        index.set_extension(&uid("w"), webhook_at("https://policy.example.com/check"));
+
+        let path = json!({"pathType": "Prefix", "backend": {"service": {"name": backend}}});
+        let ingress = json!({
+            "metadata": {"uid": "i", "namespace": namespace},
+            "spec": {"rules": [{"host": host, "http": {"paths": [path]}}]},
+        });
+        let affected = index.put_ingress(IngressFacts::of(decoded(&ingress)).unwrap());
+        assert_eq!(stays_up(&index), [is_called; 2], "{ingress}");
+        assert!(!is_called || affected.contains(&id("db")), "{ingress}");
+
+        assert_eq!(index.remove_ingress(&uid("i")), affected, "{ingress}");
+        assert_eq!(stays_up(&index), [false; 2], "{ingress}");
     }
 }
 

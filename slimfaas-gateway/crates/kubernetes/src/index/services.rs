@@ -101,8 +101,8 @@ impl ServiceIndex {
             for reference in CalledService::without_name(&old.traits) {
                 self.by_reference.remove(&reference, uid);
             }
-            for host in &old.external_hosts {
-                self.by_host.remove(&host_key(host, old), uid);
+            for key in host_keys(old) {
+                self.by_host.remove(&key, uid);
             }
             if let Some(selected) = self.selected_workloads.get_mut(&old.namespace) {
                 selected.remove(uid);
@@ -114,8 +114,8 @@ impl ServiceIndex {
             for reference in CalledService::without_name(&new.traits) {
                 self.by_reference.insert(reference, Uid::clone(uid));
             }
-            for host in &new.external_hosts {
-                self.by_host.insert(host_key(host, new), Uid::clone(uid));
+            for key in host_keys(new) {
+                self.by_host.insert(key, Uid::clone(uid));
             }
         }
 
@@ -370,9 +370,11 @@ impl ServiceIndex {
     }
 }
 
-fn host_key(host: &Arc<str>, service: &ServiceFacts) -> (Arc<str>, FunctionId) {
+/// The keys share one copy of the names, since a Service can have thousands of `externalIPs`.
+fn host_keys(service: &ServiceFacts) -> impl Iterator<Item = (Arc<str>, FunctionId)> {
     let id = FunctionId::new(&service.namespace, &service.traits.name);
-    (Arc::clone(host), id)
+    let hosts = service.external_hosts.iter();
+    hosts.map(move |host| (Arc::clone(host), id.clone()))
 }
 
 fn route_key(namespace: &Arc<str>, route: &IngressRoute) -> (Arc<str>, FunctionId) {

@@ -50,6 +50,9 @@ use crate::state::KubeOrchestrator;
 /// Memory of a function in the registry, the scaler and the reconcilers, in bytes.
 const FUNCTION_BYTES: usize = 6 << 10;
 
+/// Memory of one entry in the index of the hosts that lead to Services, in bytes.
+const HOST_BYTES: usize = 160;
+
 /// Size of a parsed spec, in multiples of its annotations.
 const SPEC_FACTOR: usize = 4;
 
@@ -126,8 +129,8 @@ impl Charged for Change {
             Self::Claim(facts) => bounds::weight(facts),
             Self::Autoscaler(facts) => bounds::weight(facts),
             Self::Budget(facts) => bounds::weight(facts),
-            Self::Service(facts) => bounds::weight(facts),
-            Self::Ingress(facts) => bounds::weight(facts),
+            Self::Service(facts) => bounds::weight(facts) + HOST_BYTES * facts.external_hosts.len(),
+            Self::Ingress(facts) => bounds::weight(facts) + HOST_BYTES * facts.routes.len(),
             Self::SubsetRule(facts) => bounds::weight(facts),
             Self::Policy(facts) => bounds::weight(facts),
             Self::PluginPolicy(facts) => bounds::weight(facts),
@@ -642,6 +645,34 @@ mod tests {
 
         // Of 96 MiB, the intake's own entries take 8.
         assert!(bytes.iter().sum::<usize>() < 80 << 20, "{bytes:?}");
+    }
+
+    #[test]
+    fn each_host_is_charged_with_its_entry_in_the_index() {
+        const HOSTS: usize = 100;
+        // A key and a vector, in a node of a B-tree that may be half empty.
+        const ENTRY_BYTES: usize = 2 * size_of::<([Arc<str>; 3], Vec<Uid>)>();
+
+        let addresses: Vec<_> = (0..HOSTS).map(|number| format!("::{number}")).collect();
+        let rules: Vec<_> = (0..HOSTS)
+            .map(|number| json!({"host": format!("h{number}")}))
+            .collect();
+        let object = json!({
+            "metadata": {"uid": "1", "namespace": "shop", "name": "web"},
+            "spec": {
+                "selector": {"app": "web"}, "externalIPs": addresses,
+                "defaultBackend": {"service": {"name": "web"}}, "rules": rules,
+            },
+        });
+        let service = ServiceFacts::of(decoded(&object)).unwrap();
+        let ingress = IngressFacts::of(decoded(&object)).unwrap();
+
+        for (facts_bytes, change) in [
+            (bounds::weight(&service), Change::Service(service.into())),
+            (bounds::weight(&ingress), Change::Ingress(ingress.into())),
+        ] {
+            assert!(change.bytes() >= facts_bytes + HOSTS * ENTRY_BYTES);
+        }
     }
 
     #[tokio::test(start_paused = true)]

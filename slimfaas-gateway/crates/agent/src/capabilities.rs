@@ -13,7 +13,7 @@ use std::fmt;
 use std::path::Path;
 
 use facts::{FactError, Facts};
-use kernel::{HOOKS, KernelVersion, LOWEST_KERNEL};
+use kernel::{HOOKS, IO_THREADS_KERNEL, KernelVersion, LOWEST_KERNEL};
 use serde::Serialize;
 
 /// The result of all checks of a node. It displays as text and serializes as JSON.
@@ -131,7 +131,8 @@ fn kernel_version(facts: &Facts, version: Option<KernelVersion>) -> Requirement 
 
     match (&facts.kernel_release, version) {
         (Err(error), _) => requirement.unknown(error),
-        (Ok(release), Some(version)) if version >= LOWEST_KERNEL => requirement.met(release),
+        (Ok(release), Some(version)) if version >= IO_THREADS_KERNEL => requirement.met(release),
+        (Ok(release), Some(version)) if version >= LOWEST_KERNEL => io_threads(facts, release),
         (Ok(release), Some(version)) => {
             let found = format!("{release}, which lacks {}", missing_hooks(version));
             let next = format!(
@@ -144,6 +145,23 @@ fn kernel_version(facts: &Facts, version: Option<KernelVersion>) -> Requirement 
             let found = format!("{release:?}, which does not start with a version");
             requirement.unmet(found, "report this kernel's release text")
         }
+    }
+}
+
+/// Checks an early kernel for the back-port of io_uring in Linux 5.10.162. The release does not show
+/// it: Debian calls each of these kernels `5.10.0`.
+fn io_threads(facts: &Facts, release: &str) -> Requirement {
+    let reason = "io_uring must connect from a pod's own threads, since the kernel's threads count \
+                  as the node and pass every guard";
+    let requirement = Requirement::new("kernel version", FindingState::Missing, reason);
+
+    match &facts.has_io_threads {
+        Ok(true) => requirement.met(release),
+        Ok(false) => requirement.unmet(
+            format!("{release}, whose io_uring bypasses the guards (fixed in 5.10.162 and 5.12)"),
+            "run this node with Linux 5.10.162 or a later 5.10, or with 5.12 or later",
+        ),
+        Err(error) => requirement.unknown(error),
     }
 }
 

@@ -1,5 +1,6 @@
 //! Reads this machine's support for BPF, cgroups and capabilities from `/proc` and `/sys`.
 
+use std::io::BufRead as _;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -10,11 +11,15 @@ use crate::cgroups;
 /// Path of the kernel's BTF. Like the paths below, it is relative to the root.
 pub(crate) const KERNEL_BTF: &str = "sys/kernel/btf/vmlinux";
 const KERNEL_RELEASE: &str = "proc/sys/kernel/osrelease";
+const KERNEL_SYMBOLS: &str = "proc/kallsyms";
 const STATUS: &str = "proc/self/status";
 const UID_MAP: &str = "proc/self/uid_map";
 const MOUNTINFO: &str = "proc/self/mountinfo";
 const SWAPS: &str = "proc/swaps";
 const UNPRIVILEGED_BPF: &str = "proc/sys/kernel/unprivileged_bpf_disabled";
+
+/// The kernel function that starts the workers of io_uring as threads of their process.
+const CREATE_IO_THREAD: &str = "create_io_thread";
 
 /// Characters of a malformed file that an error quotes.
 const EXCERPT_CHARS_MAX: usize = 80;
@@ -30,6 +35,8 @@ pub(crate) enum FactError {
 #[derive(Debug)]
 pub(crate) struct Facts {
     pub(crate) kernel_release: Result<String, FactError>,
+    /// The kernel has [`CREATE_IO_THREAD`].
+    pub(crate) has_io_threads: Result<bool, FactError>,
     pub(crate) effective_capabilities: Result<u64, FactError>,
     /// User ids are those of the machine.
     pub(crate) is_initial_user_namespace: Result<bool, FactError>,
@@ -50,6 +57,7 @@ impl Facts {
 
         Self {
             kernel_release: read_text(root, KERNEL_RELEASE).map(|text| text.trim().to_owned()),
+            has_io_threads: has_symbol(root, CREATE_IO_THREAD),
             effective_capabilities: read_parsed(root, STATUS, parse_effective_capabilities),
             is_initial_user_namespace: read_text(root, UID_MAP)
                 .map(|text| is_initial_uid_map(&text)),
@@ -86,6 +94,25 @@ fn read_parsed<T>(
 fn exists(path: PathBuf) -> Result<bool, FactError> {
     path.try_exists()
         .map_err(|source| FactError::Read { path, source })
+}
+
+/// Searches the kernel's symbols line by line, since they take megabytes. Their names need no
+/// privilege.
+fn has_symbol(root: &Path, name: &str) -> Result<bool, FactError> {
+    let path = root.join(KERNEL_SYMBOLS);
+    let unreadable = |source: io::Error| FactError::Read {
+        path: path.clone(),
+        source,
+    };
+
+    let file = fs::File::open(&path).map_err(unreadable)?;
+    for line in io::BufReader::new(file).lines() {
+        // The name follows the address and the type.
+        if line.map_err(unreadable)?.split_whitespace().nth(2) == Some(name) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 fn read_unprivileged_bpf(root: &Path) -> Result<Option<u32>, FactError> {

@@ -94,6 +94,9 @@ pub(crate) const HOOKS: [Hook; 8] = [
 
 pub(crate) const LOWEST_KERNEL: KernelVersion = linux(5, 10);
 
+/// The first version in which io_uring always works in threads of the calling process.
+pub(crate) const IO_THREADS_KERNEL: KernelVersion = linux(5, 12);
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -15,6 +15,7 @@ const BPFFS_MOUNT: &str = "33 25 0:30 / /sys/fs/bpf rw - bpf bpf rw\n";
 fn good_machine() -> Facts {
     Facts {
         kernel_release: Ok("6.1.0-28-amd64".into()),
+        has_io_threads: Ok(true),
         effective_capabilities: Ok(CAP_BPF | CAP_NET_ADMIN | CAP_PERFMON),
         is_initial_user_namespace: Ok(true),
         mounts: Ok(mountinfo::parse(&[CGROUP_MOUNT, BPFFS_MOUNT].concat())),
@@ -164,6 +165,35 @@ fn lowest_kernel_is_sufficient() {
     );
 }
 
+#[test]
+fn rejects_kernels_whose_io_uring_connects_as_the_node() {
+    let early = "0000000000000000 T io_wq_create\n0000000000000000 t create_io_worker\n";
+    let fixed = "0000000000000000 T fork_idle\n0000000000000000 T create_io_thread\n";
+
+    for (release, symbols, can_run) in [
+        ("5.10.0-20-amd64", Some(early), false),
+        ("5.10.0-28-amd64", Some(fixed), true),
+        ("5.10.157-139.675.amzn2.x86_64", Some(early), false),
+        ("5.10.205-195.807.amzn2.x86_64", Some(fixed), true),
+        ("5.11.0-46-generic", Some(early), false),
+        ("5.10.0-28-amd64", None, false),
+        ("5.12.0", None, true),
+    ] {
+        let machine = FakeRoot::for_test("symbols");
+        if let Some(symbols) = symbols {
+            machine.file("proc/kallsyms", symbols);
+        }
+        let facts = Facts {
+            kernel_release: Ok(release.into()),
+            has_io_threads: Facts::read(&machine.0).has_io_threads,
+            ..good_machine()
+        };
+
+        let is_accepted = complaints(&facts).is_empty();
+        assert_eq!(is_accepted, can_run, "{release}, {symbols:?}");
+    }
+}
+
 /// Returns the hooks that a kernel lacks, and asserts that the finding names them.
 fn lacks(release: &str) -> Vec<&'static str> {
     let mut facts = good_machine();
@@ -218,6 +248,7 @@ fn sys_admin_includes_the_other_capabilities() {
 fn reports_all_problems_at_once() {
     let facts = Facts {
         kernel_release: unreadable(),
+        has_io_threads: unreadable(),
         effective_capabilities: unreadable(),
         is_initial_user_namespace: unreadable(),
         mounts: unreadable(),

@@ -189,7 +189,8 @@ pub enum Rejection {
     /// The call has ended without a response that could be kept, for this reason.
     #[error("{0}")]
     NoResult(&'static str),
-    /// The request target is too long once the function's base path is prepended.
+    /// The request target is too long once the function's base path, or a missing slash, is
+    /// prepended.
     #[error("the path and query are too long for this function")]
     TargetTooLong,
     /// The request body exceeds the route's limit.

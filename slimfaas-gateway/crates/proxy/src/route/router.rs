@@ -198,6 +198,9 @@ pub fn route<'a>(
 
     if let Some(name) = function_host {
         check_host_call(method, path)?;
+        if target.as_str().starts_with('?') {
+            check_room_for_slash(target)?;
+        }
         return Ok(Route::Function(FunctionCall {
             name,
             is_by_host: true,
@@ -307,6 +310,15 @@ pub(crate) fn check_host_call(method: &Method, path: &str) -> Result<(), Rejecti
     }
 }
 
+/// Checks that a target without a path stays valid with the slash that forwarding prepends.
+#[cold]
+fn check_room_for_slash(target: &PathAndQuery) -> Result<(), Rejection> {
+    match PathAndQuery::try_from(format!("/{}", target.as_str())) {
+        Ok(_) => Ok(()),
+        Err(_too_long) => Err(Rejection::TargetTooLong),
+    }
+}
+
 /// Checks `method` against a list such as `GET, HEAD`.
 ///
 /// # Errors
@@ -317,5 +329,24 @@ pub fn allow(method: &Method, allowed: &'static str) -> Result<(), Rejection> {
         Ok(())
     } else {
         Err(Rejection::MethodNotAllowed { allow: allowed })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rejects_a_target_that_has_no_room_for_its_missing_slash() {
+        for (start, bytes, expected) in [
+            ("?", 65_533, None),
+            ("?", 65_534, Some(Rejection::TargetTooLong)),
+            ("/?", 65_534, None),
+        ] {
+            let target = PathAndQuery::try_from(format!("{start:a<bytes$}")).unwrap();
+
+            let rejection = route(&Method::GET, Some("shop.apps.example"), &target).err();
+            assert_eq!(rejection, expected, "{start}, {bytes}");
+        }
     }
 }

@@ -516,7 +516,7 @@ impl EndpointDelivery<'_> {
             outbound.restore_host();
         }
 
-        let Core { gateway, pool, .. } = self.core;
+        let gateway = &self.core.gateway;
         let endpoint = self.endpoint.direct();
         let trace = trace::begin_event(
             gateway,
@@ -528,7 +528,7 @@ impl EndpointDelivery<'_> {
         let timeout = self.policy.http_timeout;
         let began = clock::now();
         // Subscribers' response bodies are discarded, so there is no sink.
-        let sent = exchange::send(pool, authorized, endpoint, &outbound, timeout, None).await;
+        let sent = exchange::send(self.core, authorized, endpoint, &outbound, timeout, None).await;
 
         let attempt = EventAttempt::of(sent);
         match &attempt {

@@ -9,10 +9,11 @@ use std::time::Duration;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, Uri, header};
 use slimfaas_model::queue::delivery::{self, CompleteResponse};
 use slimfaas_platform::clock::{self, Instant};
-use slimfaas_registry::view::Endpoint;
+use slimfaas_registry::view::{Endpoint, Function, View};
 
 use super::web::mount::Mount;
 use crate::authorize::delivery::AuthorizedDelivery;
+use crate::context::gateway::Core;
 use crate::rejection::Rejection;
 use crate::route::redirect::{REDIRECTS_MAX, RedirectError, RedirectScope};
 use crate::upstream::offer::{self, ForwardFailure};
@@ -47,13 +48,14 @@ impl ResultSink {
 /// Makes one delivery attempt, which may take `timeout` including its redirects. The caller holds a
 /// slot of the endpoint.
 pub(crate) async fn send(
-    pool: &Rc<Pool>,
+    core: &Core,
     authorized: AuthorizedDelivery<'_>,
     endpoint: &Arc<Endpoint>,
     request: &Outbound,
     timeout: Duration,
     sink: Option<&ResultSink>,
 ) -> Result<CompleteResponse, OutboundFailure> {
+    let pool = &core.pool;
     let deadline = clock::now() + timeout;
     let mut response = round_trip(pool, endpoint, request.duplicate(), deadline, sink).await?;
 
@@ -72,6 +74,13 @@ pub(crate) async fn send(
                 }
             };
 
+        // The response may have taken so long to read that another pod has the address now.
+        if let Some(function) = authorized.function()
+            && has_pod_ended(&core.gateway.registry.view(), function, endpoint)
+        {
+            return Err(Rejection::ConnectFailed.into());
+        }
+
         let redirected = request.redirected(target.clone());
         response = match round_trip(pool, endpoint, redirected, deadline, sink).await {
             // The replica has received the request before, so the attempt counts.
@@ -82,6 +91,21 @@ pub(crate) async fn send(
     }
 
     Ok(summarize(response, None))
+}
+
+/// Returns whether the pod behind `endpoint` has ended since `function` was read. An unready or
+/// terminating pod still has its address.
+fn has_pod_ended(view: &View, function: &Function, endpoint: &Endpoint) -> bool {
+    // A Service's address outlasts its pods.
+    if endpoint.url.is_service {
+        return false;
+    }
+
+    let pod = function.pods.iter().find(|pod| pod.name == endpoint.pod);
+    match (pod, view.function(&function.id)) {
+        (Some(pod), Some(current)) => pod.find_end(&current.pods).is_some(),
+        _ => true,
+    }
 }
 
 /// Resolves and authorizes the redirect in `response`. A relative `Location` refers to the last

@@ -404,7 +404,7 @@ impl QueuedAttempt<'_> {
 
         let sink = self.sink.as_ref();
         let sending = exchange::send(
-            &core.pool,
+            core,
             authorized,
             endpoint,
             &self.outbound,

@@ -2,6 +2,7 @@
 
 mod ejections;
 mod recent_callers;
+mod redirects;
 mod tenants;
 mod wakes;
 

@@ -507,7 +507,7 @@ impl PermitBroker {
 
         let scope = if let Some(pod) = pod {
             let endpoint = function
-                .ready_endpoints
+                .limited_endpoints
                 .iter()
                 .find(|endpoint| &*endpoint.pod == pod);
             let Some(endpoint) = endpoint else {
@@ -900,7 +900,7 @@ async fn finish_time_slice(function: &Function) {
 /// Returns the pod whose limit a permit counts against.
 fn pod_name(function: &Function, scope: PermitScope) -> Option<String> {
     let endpoint = function
-        .ready_endpoints
+        .limited_endpoints
         .iter()
         .find(|endpoint| scope == PermitScope::Endpoint(endpoint.id))?;
     Some(endpoint.pod.to_string())
@@ -916,6 +916,8 @@ mod tests {
     use slimfaas_model::spec::{ConcurrencyLimits, FunctionSpec};
     use slimfaas_permits::Permits;
     use slimfaas_registry::FunctionReport;
+    use slimfaas_registry::pod::{Pod, PodInstance, PodState};
+    use slimfaas_registry::view::{Address, BaseUrl};
 
     use super::*;
 
@@ -1019,5 +1021,80 @@ mod tests {
 
         tokio::time::sleep(BACKOFF_MAX).await;
         assert_eq!(permits.try_acquire(&pod, LIMITS), Ok(()));
+    }
+
+    const ONE_PER_POD: ConcurrencyLimits = ConcurrencyLimits {
+        per_function: None,
+        per_pod: Some(1),
+        includes_synchronous: true,
+    };
+
+    /// Reports the only pod of a function to both gateways, and returns their views of the function.
+    async fn report_pod(
+        registries: [&Arc<Registry>; 2],
+        instance: u64,
+        state: PodState,
+    ) -> [Arc<Function>; 2] {
+        let id = FunctionId::new("shop", "orders");
+        let pod = Pod {
+            name: "orders-0".into(),
+            url: Some(BaseUrl::http(Address::Socket(([10, 0, 0, 1], 80).into()))),
+            direct_url: None,
+            instance: PodInstance {
+                id: instance,
+                ..PodInstance::default()
+            },
+            state,
+            message: None,
+        };
+        let report = FunctionReport {
+            spec: Arc::new(FunctionSpec {
+                concurrency: ONE_PER_POD,
+                ..FunctionSpec::default()
+            }),
+            pods: vec![pod],
+            ..FunctionReport::deployment(id.clone())
+        };
+        for registry in registries {
+            registry.put(report.clone());
+        }
+
+        tokio::time::sleep(3 * REBALANCE_INTERVAL).await;
+        registries.map(|registry| Arc::clone(registry.view().function(&id).unwrap()))
+    }
+
+    fn has_free_permit(function: &Function) -> bool {
+        !function.endpoints[0].permits.is_exhausted()
+    }
+
+    /// One of the callers owns the permit, and the other borrows it.
+    #[tokio::test(start_paused = true)]
+    async fn a_call_keeps_its_permit_while_its_pod_is_unready() {
+        for caller in [0, 1] {
+            let registries = [&Registry::new("shop"), &Registry::new("shop")];
+            let (_trigger, drain) = drain::channel();
+            let _gateways = start_gateways(registries, &drain);
+            let functions = report_pod(registries, 1, PodState::Ready).await;
+
+            let function = &functions[caller];
+            let permits = &function.live.permits;
+            let pod = &function.endpoints[0].permits;
+            let waiter = permits.queue.join();
+            registries[caller].note_shortage(function);
+            tokio::time::sleep(BACKOFF_MAX).await;
+            assert_eq!(permits.try_acquire(pod, ONE_PER_POD), Ok(()));
+            drop(waiter);
+            functions[0].endpoints[0].health.record_failure();
+
+            report_pod(registries, 1, PodState::Starting).await;
+            let [a, b] = report_pod(registries, 1, PodState::Ready).await;
+            assert!(!a.endpoints[0].is_retired());
+            assert_eq!(a.endpoints[0].health.failures(), 0);
+            assert!(!has_free_permit(&a) && !has_free_permit(&b), "{caller}");
+
+            // A restarted container has no calls.
+            let [a, b] = report_pod(registries, 2, PodState::Ready).await;
+            assert_ne!(has_free_permit(&a), has_free_permit(&b), "{caller}");
+        }
     }
 }

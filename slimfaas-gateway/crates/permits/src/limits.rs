@@ -10,7 +10,7 @@ use slimfaas_platform::clock::{self, Instant};
 use crate::counter::{ExhaustedLimit, FunctionPermits, Permits};
 use crate::ledger::{Borrowed, PermitLedger, PermitScope, ReservationId, UnreturnedPermits};
 
-/// A ready pod, to which the per-pod limit applies.
+/// A pod to which the per-pod limit applies.
 pub trait LimitedPod {
     /// Returns the id of the pod's endpoint, which is unique within this process.
     fn id(&self) -> u64;

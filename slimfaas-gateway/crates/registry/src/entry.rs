@@ -19,7 +19,7 @@ use crate::decision::RequestHold;
 use crate::health::limit_ejections;
 use crate::hosts::HostCandidate;
 use crate::live::Live;
-use crate::pod::Pod;
+use crate::pod::{Pod, PodState};
 use crate::view::{Endpoint, Function};
 
 /// Time after a wake in which every open waiting page reloads. It does so once a second.
@@ -83,7 +83,10 @@ pub(crate) struct Entry {
     pub(crate) live: Arc<Live>,
     /// The endpoints of the ready pods, by pod name.
     pub(crate) endpoints: HashMap<Arc<str>, Arc<Endpoint>>,
-    /// Retired endpoints that may still have calls. A busy pod often fails its readiness probe.
+    /// The endpoints of the pods that may become ready, by pod name. A busy pod often fails its
+    /// readiness probe, and must not come back with a second set of permits.
+    unready_endpoints: HashMap<Arc<str>, Arc<Endpoint>>,
+    /// Endpoints that were ready, and may still have calls.
     former_endpoints: Vec<Arc<Endpoint>>,
     pub(crate) cordon: Option<Cordon>,
     /// The requests that the scaler lets wait, even if there are endpoints.
@@ -104,6 +107,7 @@ impl Entry {
             report,
             live: Arc::new(live),
             endpoints: HashMap::new(),
+            unready_endpoints: HashMap::new(),
             former_endpoints: Vec::new(),
             cordon: None,
             hold: RequestHold::None,
@@ -122,13 +126,15 @@ impl Entry {
     /// Updates the endpoints by the report and cordon, and returns the function for a new view.
     /// Adds the endpoints that must get no new requests to `retired`.
     pub(crate) fn refresh(&mut self, retired: &mut Vec<(Arc<Endpoint>, Retirement)>) -> Function {
-        let ready_endpoints: Arc<[Arc<Endpoint>]> = self.ready_endpoints().into();
+        let ready_endpoints: Arc<[Arc<Endpoint>]> = self.endpoints_of(Pod::is_ready).into();
+        let unready_endpoints = self.endpoints_of(may_become_ready);
         self.record_replicas(&ready_endpoints);
         self.replace_endpoints(&ready_endpoints, retired);
+        self.replace_unready_endpoints(&unready_endpoints, retired);
         let uncordoned = self.apply_cordon(&ready_endpoints, retired);
         limit_ejections(uncordoned.iter().map(|endpoint| &endpoint.health));
 
-        let mut function = self.build_function(ready_endpoints, uncordoned);
+        let mut function = self.build_function(ready_endpoints, unready_endpoints, uncordoned);
         if function.is_awake() {
             let end = Tick::of(clock::now()) + RELOAD_TIME;
             function.reloads_until = *self.reloads_until.get_or_insert(end);
@@ -148,6 +154,7 @@ impl Entry {
     fn build_function(
         &self,
         ready_endpoints: Arc<[Arc<Endpoint>]>,
+        unready_endpoints: Vec<Arc<Endpoint>>,
         uncordoned: Vec<Arc<Endpoint>>,
     ) -> Function {
         // A function whose pods are all cordoned does not look asleep: its requests wait.
@@ -155,6 +162,16 @@ impl Entry {
             Arc::clone(&ready_endpoints)
         } else {
             uncordoned.into()
+        };
+
+        let limited_endpoints = if unready_endpoints.is_empty() {
+            Arc::clone(&ready_endpoints)
+        } else {
+            ready_endpoints
+                .iter()
+                .cloned()
+                .chain(unready_endpoints)
+                .collect()
         };
 
         let plan = self.plan();
@@ -178,6 +195,7 @@ impl Entry {
             workload: self.report.workload.clone(),
             endpoints,
             ready_endpoints,
+            limited_endpoints,
             live: Arc::clone(&self.live),
         }
     }
@@ -280,16 +298,17 @@ impl Entry {
         busy
     }
 
-    /// Returns an endpoint for each ready pod. Endpoints keep their identity (and their counters)
-    /// for as long as the same pod is reached in the same way.
-    fn ready_endpoints(&self) -> Vec<Arc<Endpoint>> {
+    /// Returns an endpoint for each selected pod. Endpoints keep their identity (and their
+    /// counters) for as long as the same instance is reached in the same way.
+    fn endpoints_of(&self, is_selected: fn(&Pod) -> bool) -> Vec<Arc<Endpoint>> {
         let spec = &self.report.spec;
         let mut endpoints = Vec::new();
-        for pod in self.report.pods.iter().filter(|pod| pod.is_ready()) {
+        for pod in self.report.pods.iter().filter(|pod| is_selected(pod)) {
             let Some(url) = &pod.url else {
                 continue;
             };
-            let endpoint = match self.endpoints.get(&pod.name) {
+            let ready = self.endpoints.get(&pod.name);
+            let endpoint = match ready.or_else(|| self.unready_endpoints.get(&pod.name)) {
                 Some(existing) if existing.reaches(pod, url, spec) => Arc::clone(existing),
                 _ => Arc::new(Endpoint::for_pod(pod, url, spec)),
             };
@@ -319,17 +338,14 @@ impl Entry {
         ready: &[Arc<Endpoint>],
         retired: &mut Vec<(Arc<Endpoint>, Retirement)>,
     ) {
-        let by_pod = ready
-            .iter()
-            .map(|endpoint| (Arc::clone(&endpoint.pod), Arc::clone(endpoint)))
-            .collect();
-        let previous = std::mem::replace(&mut self.endpoints, by_pod);
+        let previous = std::mem::replace(&mut self.endpoints, by_pod(ready));
 
         // Each slot holds a reference to its endpoint.
         let pods = &self.report.pods;
         self.former_endpoints.retain(|endpoint| {
             let is_used = Arc::strong_count(endpoint) > 1;
-            is_used && pods.iter().any(|pod| pod.name == endpoint.pod)
+            let is_ready_again = ready.iter().any(|current| current.id == endpoint.id);
+            is_used && !is_ready_again && pods.iter().any(|pod| pod.name == endpoint.pod)
         });
 
         for (pod, endpoint) in previous {
@@ -338,6 +354,24 @@ impl Entry {
                 self.former_endpoints.push(Arc::clone(&endpoint));
                 retired.push((endpoint, Retirement::Complete));
             }
+        }
+    }
+
+    /// Retires the `unready` endpoints. The ready ones must have been replaced before.
+    fn replace_unready_endpoints(
+        &mut self,
+        unready: &[Arc<Endpoint>],
+        retired: &mut Vec<(Arc<Endpoint>, Retirement)>,
+    ) {
+        let previous = std::mem::replace(&mut self.unready_endpoints, by_pod(unready));
+        for pod in previous.keys() {
+            if let Some(ready) = self.endpoints.get(pod) {
+                ready.forget_failures();
+            }
+        }
+
+        for endpoint in unready {
+            retired.push((Arc::clone(endpoint), Retirement::Complete));
         }
     }
 
@@ -364,4 +398,15 @@ impl Entry {
         problems.extend_from_slice(&self.host_problems);
         problems.into()
     }
+}
+
+fn may_become_ready(pod: &Pod) -> bool {
+    !pod.is_ready() && pod.state != PodState::Terminating
+}
+
+fn by_pod(endpoints: &[Arc<Endpoint>]) -> HashMap<Arc<str>, Arc<Endpoint>> {
+    endpoints
+        .iter()
+        .map(|endpoint| (Arc::clone(&endpoint.pod), Arc::clone(endpoint)))
+        .collect()
 }

@@ -84,7 +84,7 @@ impl EndpointHealth {
         }
     }
 
-    fn reset(&self) {
+    pub(crate) fn reset(&self) {
         // Most calls succeed, and a write would move the cache line between the cores.
         if self.failures() > 0 {
             self.failures.store(0, Ordering::Relaxed);

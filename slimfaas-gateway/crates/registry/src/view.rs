@@ -372,6 +372,9 @@ pub struct Function {
     pub endpoints: Arc<[Arc<Endpoint>]>,
     /// Endpoints of all ready pods.
     pub ready_endpoints: Arc<[Arc<Endpoint>]>,
+    /// The ready endpoints, and the retired ones of pods that may become ready. The per-pod limit
+    /// applies to both, since a pod that has failed its readiness probe may still have calls.
+    pub limited_endpoints: Arc<[Arc<Endpoint>]>,
     /// How the function is reached, scaled and put to sleep, and which features conflict.
     pub plan: Arc<FunctionPlan>,
     /// The Services that can wake the function.
@@ -633,7 +636,7 @@ impl Function {
         FunctionLimits::new(
             self.spec.concurrency,
             &self.live.permits,
-            &self.ready_endpoints,
+            &self.limited_endpoints,
         )
     }
 
@@ -666,14 +669,16 @@ impl Function {
     }
 }
 
-/// The address of a ready pod, with the number of requests in flight to it from this process.
+/// The address of a pod, with the number of requests in flight to it from this process.
 #[derive(Debug)]
 pub struct Endpoint {
     /// Key of the endpoint in connection pools. It is never reused within this process.
     pub id: u64,
     /// Name of the pod.
     pub pod: Arc<str>,
-    /// The [`stable_hash`] of that name, by which sessions refer to the pod.
+    /// The id of the pod's instance, if the endpoint is in the registry.
+    instance: u64,
+    /// The [`stable_hash`] of the pod's name, by which sessions refer to the pod.
     pub tag: u64,
     /// Base URL of requests.
     pub url: BaseUrl,
@@ -693,9 +698,9 @@ pub struct Endpoint {
     pub permits: Permits,
     /// Limiter for event deliveries to this endpoint.
     pub deliveries: DeliveryLimiter,
-    /// The endpoint has left the view, or is cordoned. Set before `in_flight` is read to stop the
-    /// pod, and read after a request has incremented `in_flight`: both are sequentially consistent,
-    /// so one of the two always sees the other.
+    /// The pod is unready, cordoned or gone. Set before `in_flight` is read to stop the pod, and
+    /// read after a request has incremented `in_flight`: both are sequentially consistent, so one
+    /// of the two always sees the other.
     retired: AtomicBool,
     /// The retirement exempts the sessions that are bound to the pod. It is ordered like `retired`.
     keeps_sessions: AtomicBool,
@@ -714,6 +719,7 @@ impl Endpoint {
         Self {
             id: NEXT_ID.fetch_add(1, Ordering::Relaxed),
             pod: Arc::clone(pod),
+            instance: 0,
             tag: stable_hash(&[pod.as_bytes()]),
             url,
             direct: None,
@@ -731,9 +737,10 @@ impl Endpoint {
         }
     }
 
-    /// Creates the endpoint of a ready pod, whose calls go to `url`.
+    /// Creates the endpoint of a pod, whose calls go to `url`.
     pub(crate) fn for_pod(pod: &Pod, url: &BaseUrl, spec: &FunctionSpec) -> Self {
         let mut endpoint = Self::new(&pod.name, url.clone(), spec.protocol);
+        endpoint.instance = pod.instance.id;
         endpoint.closes_after_body = spec.closes_after_body;
 
         if let Some(direct_url) = &pod.direct_url {
@@ -744,10 +751,12 @@ impl Endpoint {
         endpoint
     }
 
-    /// Returns whether [`Self::for_pod`] would reach the pod in the same way as this endpoint.
+    /// Returns whether [`Self::for_pod`] would reach the same instance in the same way as this
+    /// endpoint.
     pub(crate) fn reaches(self: &Arc<Self>, pod: &Pod, url: &BaseUrl, spec: &FunctionSpec) -> bool {
         let direct_url = pod.direct_url.as_ref().unwrap_or(url);
-        self.url == *url
+        self.instance == pod.instance.id
+            && self.url == *url
             && self.direct().url == *direct_url
             && self.protocol == spec.protocol
             && self.closes_after_body == spec.closes_after_body
@@ -790,7 +799,7 @@ impl Endpoint {
         self.in_flight.get()
     }
 
-    /// Returns whether the endpoint has left the view or is cordoned, and must get no new requests.
+    /// Returns whether the pod is unready, cordoned or gone, and must get no new requests.
     pub fn is_retired(&self) -> bool {
         self.retired.load(Ordering::SeqCst)
     }
@@ -805,6 +814,14 @@ impl Endpoint {
         let keeps_sessions = retirement == Retirement::ExceptSessions;
         self.keeps_sessions.store(keeps_sessions, Ordering::SeqCst);
         self.retired.store(true, Ordering::SeqCst);
+    }
+
+    /// Forgets the failures of a pod that has become ready, whose Service may lag again.
+    pub(crate) fn forget_failures(self: &Arc<Self>) {
+        for endpoint in [self, self.direct()] {
+            endpoint.health.reset();
+            *endpoint.reachability.lock() = Reachability::default();
+        }
     }
 
     pub(crate) fn uncordon(&self) {

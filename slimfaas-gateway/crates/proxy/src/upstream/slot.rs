@@ -319,7 +319,11 @@ fn take_at(
 ) -> Result<Result<Slot, NoSlot>, Rejection> {
     let view = registry.view();
     let function = view.function(id).ok_or(Rejection::FunctionRemoved)?;
-    Ok(take(registry, function, kind, target))
+    match take(registry, function, kind, target) {
+        // A retired endpoint may never get a free permit again.
+        Err(NoSlot::EndpointBusy) if target.is_gone() => Ok(Err(NoSlot::Gone)),
+        attempt => Ok(attempt),
+    }
 }
 
 /// Takes a slot of the least loaded endpoint, at once or in order of arrival within `timeout`.
@@ -508,4 +512,65 @@ struct EndpointLoad {
     /// Only a retry avoids recent failures. First attempts find out whether they go on.
     failures: u32,
     in_flight: u32,
+}
+
+#[cfg(test)]
+mod tests {
+    use slimfaas_model::spec::{ConcurrencyLimits, FunctionSpec};
+    use slimfaas_registry::FunctionReport;
+    use slimfaas_registry::pod::{Pod, PodState};
+    use slimfaas_registry::view::{Address, BaseUrl};
+
+    use super::*;
+
+    const TIMEOUT: Duration = Duration::from_secs(60);
+
+    /// Describes a function whose only pod takes one call at a time.
+    fn report(id: &FunctionId, state: PodState) -> FunctionReport {
+        let concurrency = ConcurrencyLimits {
+            per_function: None,
+            per_pod: Some(1),
+            includes_synchronous: true,
+        };
+        let pod = Pod {
+            name: "orders-0".into(),
+            url: Some(BaseUrl::http(Address::Socket(([10, 0, 0, 1], 80).into()))),
+            direct_url: None,
+            instance: Default::default(),
+            state,
+            message: None,
+        };
+
+        FunctionReport {
+            spec: Arc::new(FunctionSpec {
+                concurrency,
+                ..FunctionSpec::default()
+            }),
+            pods: vec![pod],
+            ..FunctionReport::deployment(id.clone())
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn stops_waiting_for_a_busy_pod_that_is_no_longer_ready() {
+        for state in [PodState::Starting, PodState::Terminating] {
+            let id = FunctionId::new("shop", "orders");
+            let registry = Registry::new("shop");
+            registry.put(report(&id, PodState::Ready));
+            let function = Arc::clone(registry.view().function(&id).unwrap());
+
+            let target = SlotTarget::Session(&function.endpoints[0]);
+            let kind = SlotUse::Synchronous;
+            let running = acquire_at(&registry, &id, target, kind, TIMEOUT).await;
+            assert!(matches!(running, Ok(Some(_))));
+
+            let waiting = acquire_at(&registry, &id, target, kind, TIMEOUT);
+            let retiring = async {
+                tokio::time::sleep(TIMEOUT / 2).await;
+                registry.put(report(&id, state.clone()));
+            };
+            let (waited, ()) = futures::future::join(waiting, retiring).await;
+            assert!(matches!(waited, Ok(None)), "{state:?}");
+        }
+    }
 }

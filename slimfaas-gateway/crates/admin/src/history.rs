@@ -220,10 +220,18 @@ impl Records {
 }
 
 impl ScaleObserver for History {
-    fn decided(&self, function: &FunctionId, from: u32, to: u32, reason: &Reason) {
-        if let Some(function) = self.registry.view().function(function) {
+    fn requested(&self, id: &FunctionId, from: u32, to: u32, reason: &Reason) {
+        let mut records = self.records.lock();
+        records.change(id, |record| record.record_request(from, to, reason));
+    }
+
+    fn decided(&self, id: &FunctionId, from: u32, to: u32, reason: &Reason) {
+        if let Some(function) = self.registry.view().function(id) {
             function.live.stats.count_scaling(from, to, reason);
         }
+
+        let mut records = self.records.lock();
+        records.change(id, |record| record.record_acceptance(from, to, reason));
     }
 
     fn refused(&self, id: &FunctionId, error: &ScaleError) {

@@ -43,6 +43,9 @@ const UNKNOWN_GRACE: Duration = Duration::from_secs(5);
 
 /// Receives what the scaler does; called on its thread, so it must be quick.
 pub trait ScaleObserver: Send + Sync + 'static {
+    /// Reports a scale request as it is sent. The registry may show its effect before it is answered.
+    fn requested(&self, _function: &FunctionId, _from: u32, _to: u32, _reason: &Reason) {}
+
     /// Reports that the orchestrator has accepted a new replica count.
     fn decided(&self, function: &FunctionId, from: u32, to: u32, reason: &Reason);
 
@@ -393,6 +396,7 @@ impl Scaler {
         let to = decision.replicas;
         let reason = decision.reason.clone();
         debug!(function = %function.id, from, to, %reason, "scaling");
+        self.observer.requested(&function.id, from, to, &reason);
 
         let mut scaling = Scaling {
             function: function.id.clone(),

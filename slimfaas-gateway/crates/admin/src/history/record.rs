@@ -109,6 +109,12 @@ pub(super) struct FunctionRecord {
     kept_up_at: u64,
     #[serde(skip)]
     observation: Option<ScalerObservation>,
+    /// This gateway's latest scale request, until the replicas change.
+    #[serde(skip)]
+    sent: Option<OwnScaling>,
+    /// The latest request that was accepted. Others may follow it before the registry shows it.
+    #[serde(skip)]
+    accepted: Option<OwnScaling>,
     #[serde(skip)]
     queue: Option<QueueObservation>,
     /// Number of 5xx responses already recorded.
@@ -126,6 +132,14 @@ pub(super) struct FunctionRecord {
     /// The suspended CronJobs whose first missed run is already recorded.
     #[serde(skip)]
     skipped_cron_jobs: Vec<Arc<str>>,
+}
+
+/// A scale request of this gateway.
+#[derive(Clone)]
+struct OwnScaling {
+    from: u32,
+    to: u32,
+    reason: Reason,
 }
 
 /// Last observed state of the queue.
@@ -287,11 +301,21 @@ impl FunctionRecord {
         current: &ScalerObservation,
         pass: ScalerPass,
     ) {
-        let details = match before.reason_for(current) {
+        // The pass that sees this change may already have sent the next request.
+        let sent = self.sent.take_if(|sent| sent.from != current.requested);
+        let own = [self.accepted.take(), sent]
+            .into_iter()
+            .flatten()
+            .find(|own| own.from == before.requested && own.to == current.requested);
+
+        let own_reason = own.as_ref().map(|own| &own.reason);
+        let details = match own_reason.or_else(|| before.reason_for(current)) {
             Some(reason) => Some(explain::because(reason, &current.spec)),
-            None if pass.is_leader => Some("by another client".to_owned()),
             // For a follower, an unexplained change may be the leader's.
-            None => None,
+            None if !pass.is_leader => None,
+            // Any gateway wakes a function, and may do so before it reports the call.
+            None if before.requested == 0 => Some("by another gateway or client".to_owned()),
+            None => Some("by another client".to_owned()),
         };
         let text = format!("Scaled from {} to {}", before.requested, current.requested);
         self.add(pass.unix_ms, HistoryKind::Scaled, &text, details);
@@ -338,6 +362,18 @@ impl FunctionRecord {
             let text = format!("Skipping runs of the CronJob {name}");
             self.add(now, HistoryKind::Job, &text, None);
         }
+    }
+
+    /// Keeps the reason for a scale request, since the decision may change before the replicas do.
+    pub(super) fn record_request(&mut self, from: u32, to: u32, reason: &Reason) {
+        let reason = reason.clone();
+        self.sent = Some(OwnScaling { from, to, reason });
+    }
+
+    /// Like [`Self::record_request`], for a request that the orchestrator has accepted.
+    pub(super) fn record_acceptance(&mut self, from: u32, to: u32, reason: &Reason) {
+        let reason = reason.clone();
+        self.accepted = Some(OwnScaling { from, to, reason });
     }
 
     /// Records that the orchestrator rejected a scale request.
@@ -755,10 +791,11 @@ impl ScalerObservation {
             return Some(&self.decision.reason);
         }
 
-        // Another gateway may have woken the function a moment before this one decided to.
+        // Another gateway may have woken the function a moment before this one decided to. In a
+        // burst, this one already wants more replicas.
         let next = &current.decision;
         let is_in_demand = next.is_needed && next.reason != Reason::RecentStart;
-        if self.requested == 0 && next.replicas == current.requested && is_in_demand {
+        if self.requested == 0 && next.replicas >= current.requested && is_in_demand {
             return Some(&next.reason);
         }
         None

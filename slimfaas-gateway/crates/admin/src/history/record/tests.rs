@@ -152,18 +152,63 @@ fn names_the_decision_that_scaled() {
 
 #[test]
 fn only_the_leader_attributes_scaling_to_other_clients() {
-    for (is_leader, expected) in [
-        (true, "Scaled from 0 to 3 (by another client)"),
-        (false, "Scaled from 0 to 3"),
+    for (is_leader, from, expected) in [
+        (true, 1, "Scaled from 1 to 3 (by another client)"),
+        (true, 0, "Scaled from 0 to 3 (by another gateway or client)"),
+        (false, 0, "Scaled from 0 to 3"),
     ] {
         let mut fixture = Fixture::new();
         fixture.now.is_leader = is_leader;
 
-        fixture.pass(0, &[], wants(0, Reason::Idle));
+        fixture.pass(from, &[], wants(0, Reason::Idle));
         fixture.pass(3, &[], wants(0, Reason::Idle));
 
         assert_eq!(fixture.texts(), [expected]);
     }
+}
+
+#[test]
+fn names_the_reason_for_its_own_request_although_the_decision_has_changed() {
+    let mut fixture = Fixture::new();
+    let call = Reason::Call;
+    let waiting = Reason::WaitingRequests;
+
+    // The registry shows the change before the request is answered.
+    fixture.record.record_request(1, 2, &call);
+    fixture.pass(1, &[], wants(4, waiting.clone()));
+    fixture.pass(2, &[], wants(4, waiting.clone()));
+    fixture.record.record_acceptance(1, 2, &call);
+
+    // The registry lags behind the answer, and the next request.
+    fixture.record.record_request(2, 4, &waiting);
+    fixture.record.record_acceptance(2, 4, &waiting);
+    fixture.record.record_request(2, 5, &call);
+    fixture.pass(2, &[], wants(5, call.clone()));
+
+    // The pass that sees the change sends a further request.
+    fixture.record.record_request(4, 6, &call);
+    fixture.pass(4, &[], wants(7, waiting.clone()));
+    fixture.pass(6, &[], wants(6, waiting.clone()));
+    fixture.pass(9, &[], wants(6, waiting));
+
+    let expected = [
+        "Scaled from 1 to 2 (it was called)",
+        "Scaled from 2 to 4 (a request waits for it)",
+        "Scaled from 4 to 6 (it was called)",
+        "Scaled from 6 to 9 (by another client)",
+    ];
+    assert_eq!(fixture.texts(), expected);
+}
+
+#[test]
+fn knows_why_a_peer_has_woken_the_function_in_a_burst() {
+    let mut fixture = Fixture::new();
+
+    fixture.pass(0, &[], wants(0, Reason::Idle));
+    fixture.pass(1, &[], wants(4, Reason::WaitingRequests));
+
+    let expected = "Scaled from 0 to 1 (a request waits for it)";
+    assert_eq!(fixture.texts(), [expected]);
 }
 
 #[test]

@@ -414,8 +414,8 @@ pub struct DemandSummary {
     pub reason: DemandReason,
     /// Estimated arrival rate, in calls per minute.
     pub calls_per_minute: u32,
-    /// Estimated duration of a call, in milliseconds.
-    pub call_millis: u32,
+    /// Estimated duration of a call, in milliseconds; `None` if no call has ended recently.
+    pub call_millis: Option<u32>,
     /// Effective concurrency of one replica.
     pub slots_per_replica: u32,
 }

@@ -136,6 +136,8 @@ struct Estimate {
     rate: f64,
     /// Duration of a call, in seconds.
     duration: f64,
+    /// A call has ended recently. Otherwise `duration` is an assumption.
+    is_duration_measured: bool,
     /// Effective concurrency of one replica.
     slots: u32,
     start_up: Duration,
@@ -148,10 +150,11 @@ impl Estimate {
     }
 
     fn summary(&self, reason: DemandReason) -> DemandSummary {
+        let call_millis = round(self.duration * 1000.0);
         DemandSummary {
             reason,
             calls_per_minute: round(self.rate * 60.0),
-            call_millis: round(self.duration * 1000.0),
+            call_millis: self.is_duration_measured.then_some(call_millis),
             slots_per_replica: self.slots,
         }
     }
@@ -382,6 +385,7 @@ impl DemandMemory {
         Estimate {
             rate: self.arrival_rate(start_up.min(RISE_MAX)),
             duration: self.duration,
+            is_duration_measured: self.since(LONG_WINDOW).ended > 0.0,
             slots: self.throughput.slots(self.duration, load.slots_per_replica),
             start_up,
         }

@@ -751,9 +751,15 @@ fn rest_of_period(time: Duration) -> String {
 /// Describes the demand rule's recommendation as a clause that can stand alone or follow "because".
 pub fn demanded(demand: &DemandSummary) -> String {
     let rate = call_rate(demand.calls_per_minute);
-    let duration = call_duration(demand.call_millis);
     let slots = demand.slots_per_replica;
-    let load = format!("it gets {rate} of {duration}, and a replica serves {slots} at once");
+    let load = match demand.call_millis.map(call_duration) {
+        Some(duration) => {
+            format!("it gets {rate} of {duration}, and a replica serves {slots} at once")
+        }
+        None => format!(
+            "it gets {rate} of unknown duration, and a replica is expected to serve {slots} at once"
+        ),
+    };
 
     match demand.reason {
         DemandReason::Load => load,

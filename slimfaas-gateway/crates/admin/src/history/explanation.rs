@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use slimfaas_model::function::{FunctionId, StoredPart};
+use slimfaas_model::function::StoredPart;
 use slimfaas_model::scaling::group::DEFAULT_GRACE_PERIOD;
 use slimfaas_model::scaling::workload::RESTORE_NOTICE;
 use slimfaas_model::status::FunctionState;
@@ -112,7 +112,7 @@ impl History {
         let queue = self
             .store
             .as_ref()
-            .map(|store| summarize_queue(store, &function.id));
+            .map(|store| summarize_queue(store, function));
 
         let name = self.command_name(&function.id.namespace, &function.id.name);
         let mut input = ExplainInput {
@@ -178,18 +178,31 @@ impl History {
     }
 }
 
-fn summarize_queue(store: &Store, function: &FunctionId) -> QueueSummary {
-    let queue = store.queue(function).unwrap_or_default();
+fn summarize_queue(store: &Store, function: &Function) -> QueueSummary {
+    let id = &function.id;
+    let queue = store.queue(id).unwrap_or_default();
     let callbacks = store
-        .queue(&function.part(StoredPart::Callbacks))
+        .queue(&id.part(StoredPart::Callbacks))
         .unwrap_or_default();
     QueueSummary {
         pending: if queue.paused { 0 } else { queue.active() },
         dead: queue.dead,
         waits: queue.waits(),
-        retry_cause: store.retry_cause(function),
+        retry_cause: store.retry_cause(id),
         undelivered_callbacks: callbacks.pending() - callbacks.running + callbacks.dead,
+        reached_replica_max: reached_replica_max(function),
     }
+}
+
+/// Returns the limit of `SlimFaas/Scale`, if it keeps the gateways from adding a replica.
+fn reached_replica_max(function: &Function) -> Option<u32> {
+    if function.autoscaler.is_some() {
+        return None;
+    }
+
+    let declared = function.spec.scale.as_ref()?.replicas_max;
+    let max = declared.or(function.plan.load.demand_max)?;
+    (function.replicas_requested >= max).then_some(max)
 }
 
 /// Returns the time until the pods of a stopped function are killed, if that takes longer than a

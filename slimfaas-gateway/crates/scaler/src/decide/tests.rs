@@ -63,7 +63,7 @@ fn demand(replicas: u32, next: Option<u64>) -> Option<Needed> {
     let because = DemandSummary {
         reason,
         calls_per_minute: 600,
-        call_millis: 500,
+        call_millis: Some(500),
         slots_per_replica: 2,
     };
     Some(Needed {

@@ -112,6 +112,25 @@ fn first_call_needs_one_replica() {
 }
 
 #[test]
+fn reports_no_duration_until_a_call_has_ended() {
+    let mut memory = DemandMemory::default();
+    let mut load = Demand {
+        arrived: 1,
+        in_flight: 1,
+        ..quiet()
+    };
+    let running = recommend_replicas(&load, &mut memory).because;
+    assert_eq!(running.call_millis, None);
+
+    load.at += secs(2);
+    load.busy = secs(2);
+    load.in_flight = 0;
+    load.ended = 1;
+    let ended = recommend_replicas(&load, &mut memory).because;
+    assert!(ended.call_millis.is_some());
+}
+
+#[test]
 fn replicas_follow_rate_and_duration() {
     let mut load = with_slots(4);
     let mut memory = DemandMemory::default();
@@ -123,7 +142,7 @@ fn replicas_follow_rate_and_duration() {
 
     let summary = recommend_replicas(&load, &mut memory).because;
     assert_eq!(summary.calls_per_minute, 1200);
-    assert_eq!(summary.call_millis, 500);
+    assert_eq!(summary.call_millis, Some(500));
     assert_eq!(summary.slots_per_replica, 4);
 
     let many = run(&mut load, &mut memory, 60, 200, Duration::from_millis(500)).replicas;

@@ -16,6 +16,8 @@ pub struct QueueSummary {
     pub retry_cause: Option<u16>,
     /// Result callbacks to other servers that wait, or are dead letters.
     pub undelivered_callbacks: u64,
+    /// The function's `ReplicaMax`, if it has that many replicas.
+    pub reached_replica_max: Option<u32>,
 }
 
 impl QueueSummary {
@@ -38,7 +40,14 @@ impl QueueSummary {
         for &(reason, count) in &self.waits {
             let calls = counted(count, "queued call");
             let verb = if count == 1 { "waits" } else { "wait" };
-            text += &format!(" {calls} {verb} {}.", cause_and_remedy(reason, name));
+            let cause = match (reason, self.reached_replica_max) {
+                (WaitReason::ConcurrencyLimit, Some(max)) => format!(
+                    "for a free slot; it has reached its ReplicaMax of {max}, so raise that in \
+                     SlimFaas/Scale, or raise NumberParallelRequestPerPod or NumberParallelRequest"
+                ),
+                _ => cause_and_remedy(reason, name),
+            };
+            text += &format!(" {calls} {verb} {cause}.");
         }
 
         if let Some(status) = self.retry_cause

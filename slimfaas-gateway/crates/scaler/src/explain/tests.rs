@@ -376,9 +376,37 @@ fn demand_text(calls_per_minute: u32, call_millis: u32, reason: DemandReason) ->
     demanded(&DemandSummary {
         reason,
         calls_per_minute,
-        call_millis,
+        call_millis: Some(call_millis),
         slots_per_replica: 4,
     })
+}
+
+#[test]
+fn an_assumed_duration_is_not_given_as_measured() {
+    let text = demanded(&DemandSummary {
+        reason: DemandReason::Load,
+        calls_per_minute: 20,
+        call_millis: None,
+        slots_per_replica: 4,
+    });
+
+    assert_eq!(
+        text,
+        "it gets 20 requests/min of unknown duration, and a replica is expected to serve 4 at once"
+    );
+}
+
+#[test]
+fn names_the_replica_limit_instead_of_advising_more_replicas() {
+    let busy = decision(3, Reason::Busy);
+    let mut input = function(3, 3, &busy);
+    input.queue.waits = vec![(WaitReason::ConcurrencyLimit, 2)];
+    assert!(explain(&input).text.contains("add replicas"));
+
+    input.queue.reached_replica_max = Some(3);
+    let text = explain(&input).text;
+    assert!(text.contains("its ReplicaMax of 3"), "{text}");
+    assert!(!text.contains("add replicas"), "{text}");
 }
 
 #[test]

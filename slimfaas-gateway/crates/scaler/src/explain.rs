@@ -61,6 +61,9 @@ const LOCAL_FAILURE: &str = "CrashLoopBackOff";
 /// Maximum number of annotations whose problems one explanation quotes.
 const PROBLEMS_MAX: usize = 2;
 
+/// Maximum number of items that one sentence lists.
+const LISTED_MAX: usize = 3;
+
 /// The kind of problem for which a function needs attention.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Concern {
@@ -687,6 +690,31 @@ fn describe_conflict(conflict: &ReplicaConflict) -> String {
          Remove spec.replicas from its manifest, or see docs/guides/gitops.md.",
         conflict.replicas
     )
+}
+
+/// Returns a suffix with the times of the scheduled calls, if there are any. It omits their paths,
+/// which may be secret.
+pub fn describe_scheduled_calls(spec: &FunctionSpec) -> String {
+    // A TCP function is sent no calls, which its problems say.
+    if spec.durable.schedules.is_empty() || spec.is_tcp {
+        return String::new();
+    }
+
+    let mut times = Vec::new();
+    for call in &spec.durable.schedules {
+        let zone = call.time_zone.as_deref().unwrap_or("UTC");
+        times.push(format!("`{}` ({zone})", call.schedule));
+    }
+    format!(" Scheduled calls: {}.", short_list(&times))
+}
+
+/// Joins the first few items, and counts the others: `a, b, c and 2 more`.
+fn short_list(items: &[String]) -> String {
+    let listed = items[..items.len().min(LISTED_MAX)].join(", ");
+    match items.len().saturating_sub(LISTED_MAX) {
+        0 => listed,
+        others => format!("{listed} and {others} more"),
+    }
 }
 
 /// Returns a suffix that names a limited ability, or nothing for the full one.

@@ -45,6 +45,8 @@ impl History {
             explanation.text += &self.ejection_warning(function, &CallFailures::of(function));
         }
 
+        explanation.text += &explain::describe_scheduled_calls(&function.spec);
+
         if let Some(mesh) = function.plan.mesh
             && function.spec.has_routes
         {
@@ -245,5 +247,52 @@ fn next_step(reached: StartPhase) -> Option<&'static str> {
         StartPhase::Scheduled => Some("its process does not run yet"),
         StartPhase::Started => Some("its process does not answer yet"),
         StartPhase::Listening => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use slimfaas_model::function::FunctionId;
+    use slimfaas_model::spec::{FunctionSpec, ScheduledCall};
+    use slimfaas_registry::{FunctionReport, Registry};
+
+    use super::*;
+
+    fn web() -> FunctionReport {
+        FunctionReport::deployment(FunctionId::new("shop", "web"))
+    }
+
+    /// Returns the function of `report`, and a history without records.
+    fn register(report: FunctionReport) -> (Arc<Function>, Arc<History>) {
+        let registry = Registry::new("shop");
+        registry.put(report);
+        let function = Arc::clone(&registry.view().functions()[0]);
+        (function, History::new(&registry, None, usize::MAX))
+    }
+
+    #[test]
+    fn names_the_times_of_scheduled_calls_but_not_their_paths() {
+        let mut spec = FunctionSpec::default();
+        for (hour, zone) in [(1, None), (2, Some("Europe/Paris")), (3, None), (4, None)] {
+            spec.durable.schedules.push(ScheduledCall {
+                schedule: format!("0 {hour} * * *"),
+                time_zone: zone.map(str::to_owned),
+                path: Some("/secret".to_owned()),
+                ..ScheduledCall::default()
+            });
+        }
+        let (function, history) = register(FunctionReport {
+            spec: Arc::new(spec),
+            ..web()
+        });
+
+        let expected = " Scheduled calls: `0 1 * * *` (UTC), `0 2 * * *` (Europe/Paris), \
+                        `0 3 * * *` (UTC) and 1 more.";
+        for detail in [ReasonDetail::Lasting, ReasonDetail::Requests] {
+            let text = history.explain(&function, detail).text;
+            assert!(text.ends_with(expected), "{text}");
+        }
     }
 }

@@ -6,6 +6,7 @@
 
 mod queue;
 mod reasons;
+mod release;
 mod summary;
 
 use std::fmt;
@@ -31,6 +32,7 @@ pub use self::reasons::{
     ListedReason, ReadingTime, ReasonDetail, ReasonList, ReasonSummary, WAKE_UP, because,
     obstacle_behind, present_example,
 };
+pub use self::release::describe_release;
 pub use self::summary::summarize;
 use crate::decide::{Decision, Reason, ReplicaConflict};
 use crate::demand::{DemandReason, DemandSummary};

@@ -45,6 +45,7 @@ impl History {
             explanation.text += &self.ejection_warning(function, &CallFailures::of(function));
         }
 
+        explanation.text += &explain::describe_release(function);
         explanation.text += &explain::describe_scheduled_calls(&function.spec);
 
         if let Some(mesh) = function.plan.mesh
@@ -255,7 +256,12 @@ mod tests {
     use std::sync::Arc;
 
     use slimfaas_model::function::FunctionId;
+    use slimfaas_model::net::address::{Address, BaseUrl};
+    use slimfaas_model::scaling::workload::Rollout;
     use slimfaas_model::spec::{FunctionSpec, ScheduledCall};
+    use slimfaas_platform::clock::Tick;
+    use slimfaas_registry::decision::{Decision, ReasonEffect, ReasonScope, ReasonTerm, UpReason};
+    use slimfaas_registry::pod::{Pod, PodInstance, PodState};
     use slimfaas_registry::{FunctionReport, Registry};
 
     use super::*;
@@ -264,12 +270,83 @@ mod tests {
         FunctionReport::deployment(FunctionId::new("shop", "web"))
     }
 
+    /// Returns a function that requests one replica, and has pods in these states.
+    fn web_with_pods(states: &[PodState]) -> FunctionReport {
+        let mut report = web();
+        report.replicas_requested = 1;
+        for (port, state) in (1_u16..).zip(states) {
+            let address = Address::Socket(([127, 0, 0, 1], port).into());
+            report.pods.push(Pod {
+                name: format!("web-{port}").into(),
+                url: Some(BaseUrl::http(address)),
+                direct_url: None,
+                instance: PodInstance::default(),
+                state: state.clone(),
+                message: None,
+            });
+        }
+        report
+    }
+
     /// Returns the function of `report`, and a history without records.
     fn register(report: FunctionReport) -> (Arc<Function>, Arc<History>) {
         let registry = Registry::new("shop");
         registry.put(report);
         let function = Arc::clone(&registry.view().functions()[0]);
         (function, History::new(&registry, None, usize::MAX))
+    }
+
+    #[test]
+    fn names_the_unready_pods_of_a_release_before_it_has_failed() {
+        for (rollout, has_old_pods, names_pod, names_old_version) in [
+            (Rollout::Unfinished, true, true, true),
+            (Rollout::Failed, true, true, true),
+            (Rollout::Unfinished, false, true, false),
+            (Rollout::Complete, false, false, false),
+        ] {
+            let mut report = web_with_pods(&[PodState::Ready, PodState::Starting]);
+            report.workload.rollout = rollout;
+            report.workload.has_old_pods = has_old_pods;
+            let (function, history) = register(report);
+
+            let text = history.explain(&function, ReasonDetail::Requests).text;
+
+            let pod = "The release of web waits for 1 unready pod: web-2.";
+            assert_eq!(text.contains(pod), names_pod, "{text}");
+            assert_eq!(text.contains("last working"), names_old_version, "{text}");
+        }
+    }
+
+    #[test]
+    fn advises_no_rollback_once_the_pods_of_a_failed_rollout_are_ready() {
+        for (has_old_pods, expected) in [
+            (
+                false,
+                "is recovering from a failed rollout. Its pods are ready",
+            ),
+            (true, "has a failed rollout. Release a working version"),
+        ] {
+            let mut report = web_with_pods(&[PodState::Ready]);
+            report.workload.rollout = Rollout::Failed;
+            report.workload.has_old_pods = has_old_pods;
+            let (function, _) = register(report);
+            function.live.publish_decision(Decision {
+                reasons: vec![UpReason {
+                    reason: Reason::FailedRollout,
+                    effect: ReasonEffect::Keep,
+                    scope: ReasonScope::Workload,
+                    age: None,
+                    term: ReasonTerm::AtMost(Duration::from_mins(59)),
+                }],
+                at: Tick::of(clock::now()),
+                ..Decision::default()
+            });
+
+            let reasons = ReasonList::of_function(&function, reading_time());
+            let text = reasons.summarize(ReasonDetail::Requests).unwrap().text;
+
+            assert!(text.contains(expected), "{text}");
+        }
     }
 
     #[test]

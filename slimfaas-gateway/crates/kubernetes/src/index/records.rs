@@ -167,6 +167,7 @@ pub(super) fn workload_state(
         sleep,
         is_stopped_by_owner: owner_stop == Some(OwnerStop::Confirmed),
         rollout,
+        has_old_pods: rollout_rules::has_old_pods(workload),
         has_fallback: rollout_rules::has_fallback(workload, excludes_overlap),
         startup_limit: workload.startup_limit,
         awaits_stop: would_overlap || owner_stop == Some(OwnerStop::Suspected),

@@ -33,6 +33,8 @@ pub struct WorkloadState {
     pub is_stopped_by_owner: bool,
     /// The progress of the latest change to the pod template.
     pub rollout: Rollout,
+    /// The controller has yet to replace pods of an earlier template.
+    pub has_old_pods: bool,
     /// In local mode, the number of edits that have replaced the processes. They have no rollout.
     pub edits: u64,
     /// Pods of the last working template take over if the present ones fail.

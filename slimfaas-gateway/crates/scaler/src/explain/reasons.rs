@@ -18,6 +18,7 @@ use slimfaas_registry::decision::{
 };
 use slimfaas_registry::view::Function;
 
+use super::release::{describe_release, is_recovering};
 use super::{at_most, demanded, exactly, sentence, span};
 use crate::reasons::{Uses, remaining};
 
@@ -544,6 +545,9 @@ impl ListedReason<'_> {
     fn repair(&self) -> Option<String> {
         let namespace = &self.function.id.namespace;
         match &self.up.reason {
+            Reason::FailedRollout if is_recovering(self.function) => {
+                Some(" Its pods are ready, and only have to stay so for a few seconds.".to_owned())
+            }
             Reason::FailedRollout => Some(" Release a working version, or roll back.".to_owned()),
             Reason::StuckJob(job) => Some(format!(
                 " Fix or delete it; `kubectl describe pods -n {namespace} -l job-name={job}` has \
@@ -577,6 +581,9 @@ impl ListedReason<'_> {
                 format!("{text} for {}", self.name())
             }
             Reason::Call if self.is_wake_up() => format!("{} got {WAKE_UP}", self.name()),
+            Reason::FailedRollout if is_recovering(self.function) => {
+                format!("{} is recovering from a failed rollout", self.name())
+            }
             _ => text,
         }
     }
@@ -631,6 +638,10 @@ impl ListedReason<'_> {
             }
             (Reason::FoundRunning | Reason::NeverCalled, _) => "No request yet.".to_owned(),
             (Reason::KeptUp(KeepUpSetting::Minimum), _) => format!("Always up: {clause}."),
+            // The explanation of a single workload names those pods, whatever its first reason is.
+            (Reason::Rollout, ReasonTerm::InUse) if self.subject == ListSubject::Group => {
+                format!("{up} because {clause}.{}", describe_release(self.function))
+            }
             (_, ReasonTerm::AtMost(left)) if detail > ReasonDetail::Lasting => {
                 let repair = self.repair().unwrap_or_default();
                 format!("{stays} for {}, because {clause}.{repair}", at_most(left))

@@ -75,6 +75,8 @@ struct Records {
     changed_namespaces: BTreeSet<Arc<str>>,
     /// The use of each function that the status of its namespace shows.
     published_uses: BTreeMap<FunctionId, UseExample>,
+    /// The number of ejected replicas that the status shows, for each function that has any.
+    published_ejections: BTreeMap<FunctionId, usize>,
 }
 
 impl History {

@@ -227,6 +227,9 @@ impl ActivityState {
             let example = remote.example(&function.id);
             function.live.examples.report_peers(example);
 
+            let ejected = remote.ejected(&function.id);
+            function.live.set_ejected_by_peer(ejected);
+
             let leader_queue = match standing {
                 StoreStanding::Impaired => remote.queue(&function.id),
                 StoreStanding::Follower | StoreStanding::Leader => None,

@@ -70,6 +70,7 @@ pub struct Live {
     sleep_requested_at: Mutex<Option<Tick>>,
     waking_request: Mutex<Option<WakingRequest>>,
     browser_waited_at: AtomicU64,
+    ejected_by_peer: AtomicU32,
     is_draining: AtomicBool,
     /// Notifies requests that wait for an endpoint, at each change of the function.
     changed: Notify,
@@ -157,6 +158,16 @@ impl Live {
     /// Returns when a browser last waited for a page, in Unix milliseconds; zero if none has.
     pub fn browser_waited_at(&self) -> u64 {
         self.browser_waited_at.load(Ordering::Relaxed)
+    }
+
+    /// Returns the most replicas that any one peer has ejected.
+    pub fn ejected_by_peer(&self) -> u32 {
+        self.ejected_by_peer.load(Ordering::Relaxed)
+    }
+
+    /// Sets the value of [`Self::ejected_by_peer`].
+    pub fn set_ejected_by_peer(&self, replicas: u32) {
+        self.ejected_by_peer.store(replicas, Ordering::Relaxed);
     }
 
     /// Returns whether this gateway leads a scale-down that waits for calls to end.

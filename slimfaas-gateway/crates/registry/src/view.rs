@@ -420,6 +420,13 @@ impl Function {
         u32::try_from(self.ready_endpoints.len()).unwrap_or(u32::MAX)
     }
 
+    /// Returns the number of replicas that this gateway has ejected.
+    pub fn replicas_ejected(&self) -> u32 {
+        let endpoints = self.endpoints.iter();
+        let ejected = endpoints.filter(|endpoint| endpoint.health.is_ejected());
+        u32::try_from(ejected.count()).unwrap_or(u32::MAX)
+    }
+
     /// Returns the number of replicas that other workloads can rely on.
     pub fn replicas_routable(&self) -> u32 {
         // A database opens its port before it has recovered its data, and fails queries meanwhile.

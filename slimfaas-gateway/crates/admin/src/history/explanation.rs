@@ -17,7 +17,6 @@ use slimfaas_store::Store;
 
 use super::History;
 use super::reading_time;
-use crate::merge::CallFailures;
 
 impl History {
     /// Returns the state of a function and the reason for it.
@@ -42,7 +41,7 @@ impl History {
 
         // The routes add the failures at all gateways, whereas a stored text asks no peer.
         if detail == ReasonDetail::Lasting {
-            explanation.text += &self.ejection_warning(function, &CallFailures::of(function));
+            explanation.text += &self.lasting_ejection_warning(function);
         }
 
         explanation.text += &explain::describe_release(function);
@@ -346,6 +345,24 @@ mod tests {
             let text = reasons.summarize(ReasonDetail::Requests).unwrap().text;
 
             assert!(text.contains(expected), "{text}");
+        }
+    }
+
+    #[test]
+    fn the_status_follows_the_ejections_of_a_peer() {
+        let (function, history) = register(web_with_pods(&[PodState::Ready, PodState::Ready]));
+
+        for (ejected, is_written) in [(0, false), (1, true), (1, false), (0, true)] {
+            function.live.set_ejected_by_peer(ejected);
+            history.publish_ejections();
+
+            let text = history.explain(&function, ReasonDetail::Lasting).text;
+            let is_named = text.contains("failing on at least 1 of 2 replicas");
+            assert_eq!(is_named, ejected == 1, "{text}");
+            assert_eq!(
+                history.take_changed_namespaces().contains("shop"),
+                is_written
+            );
         }
     }
 

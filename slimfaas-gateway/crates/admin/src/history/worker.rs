@@ -31,7 +31,7 @@ const TICK: Duration = Duration::from_secs(1);
 /// Ticks between searches for dependencies that do not exist.
 const DEPENDENCY_TICKS: u64 = 5;
 
-/// Ticks between updates of the uses that statuses show.
+/// Ticks between updates of the uses and ejections that statuses show.
 const PUBLISH_TICKS: u64 = 15;
 
 /// Ticks between sweeps: one minute.
@@ -133,6 +133,7 @@ impl History {
         }
         if tick_count.is_multiple_of(PUBLISH_TICKS) {
             self.publish_uses(tick_count.is_multiple_of(SAVE_TICKS));
+            self.publish_ejections();
         }
         if tick_count.is_multiple_of(SWEEP_TICKS) {
             self.sweep();

@@ -57,6 +57,8 @@ record! {
         pub browser_waited_at: u64,
         /// The function's backlog, if it has one and the sender leads the store.
         pub queue: Option<QueueCounts>,
+        /// Number of replicas that the sender has ejected, for the status of the namespace.
+        pub ejected: u32,
     }
 }
 
@@ -96,6 +98,7 @@ mod tests {
             example: None,
             browser_waited_at: 0,
             queue: None,
+            ejected: 0,
         }
     }
 
@@ -140,6 +143,7 @@ mod tests {
             waking_request: Some(WakingRequest::new(9, "G")),
             example: Some(UseExample::new(UseState::Open, 8, "R", "")),
             browser_waited_at: 6,
+            ejected: 2,
             queue: Some(QueueCounts {
                 pending: 4,
                 ready: 3,
@@ -150,8 +154,8 @@ mod tests {
         let bytes = [
             &[0, 0, 0, 0, 0, 0, 0, 7, 1, 0xad, 2, 1, 1, 1, 0, 2][..],
             &[1, b'a', 1, b'f', 0xac, 2, 1, 0, 5, 0xac, 2, 1, 9, 1, b'G'],
-            &[1, 1, 8, 1, b'R', 0, 6, 1, 4, 3, 0, 0, 0, 0],
-            &[1, b'a', 1, b'g', 0, 0, 2, 0, 0, 0, 0, 0, 0],
+            &[1, 1, 8, 1, b'R', 0, 6, 1, 4, 3, 0, 0, 0, 0, 2],
+            &[1, b'a', 1, b'g', 0, 0, 2, 0, 0, 0, 0, 0, 0, 0],
         ]
         .concat();
         let both = first_part(vec![busy, function("a", "g", 0, 0, 2)]);
@@ -163,7 +167,7 @@ mod tests {
         let bytes = [
             &[0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 1, b'a', 200, 1],
             long.as_bytes(),
-            &[0; 9],
+            &[0; 10],
         ]
         .concat();
         assert_eq!(digest.to_row(), bytes);
@@ -213,6 +217,7 @@ mod tests {
             largest.waking_request = Some(WakingRequest::new(u64::MAX, &name));
             largest.example = Some(UseExample::new(UseState::Ended, u64::MAX, &name, &name));
             largest.browser_waited_at = u64::MAX;
+            largest.ejected = u32::MAX;
             largest.queue = Some(QueueCounts {
                 pending: u32::MAX,
                 ready: u32::MAX,

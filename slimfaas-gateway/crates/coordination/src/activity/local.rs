@@ -4,9 +4,8 @@ use std::collections::BTreeMap;
 
 use slimfaas_model::function::FunctionId;
 use slimfaas_platform::clock::{self, Tick};
-use slimfaas_registry::live::Live;
 use slimfaas_registry::usage::StoreStanding;
-use slimfaas_registry::view::View;
+use slimfaas_registry::view::{Function, View};
 
 use crate::activity::digest::{FUNCTIONS_MAX, FunctionActivity, Scope};
 
@@ -50,7 +49,7 @@ impl LocalActivity {
         let version = self.version + 1;
         let mut idle = true;
         for function in view.iter() {
-            match self.scan_function(&function.id, &function.live, standing) {
+            match self.scan_function(function, standing) {
                 Scanned::Changed(activity) => {
                     let versioned = VersionedActivity { activity, version };
                     self.functions.insert(function.id.clone(), versioned);
@@ -68,8 +67,8 @@ impl LocalActivity {
         }
     }
 
-    fn scan_function(&self, id: &FunctionId, live: &Live, standing: StoreStanding) -> Scanned {
-        let activity = read(id, live, standing);
+    fn scan_function(&self, function: &Function, standing: StoreStanding) -> Scanned {
+        let activity = read(function, standing);
         if self.is_new(&activity) {
             return Scanned::Changed(activity);
         }
@@ -78,8 +77,8 @@ impl LocalActivity {
         }
 
         // A call just before the subscription is not announced, so the counters are read again.
-        live.calls.await_first_call();
-        let activity = read(id, live, standing);
+        function.live.calls.await_first_call();
+        let activity = read(function, standing);
         if self.is_new(&activity) {
             Scanned::Changed(activity)
         } else {
@@ -123,13 +122,15 @@ impl LocalActivity {
     }
 }
 
-fn read(id: &FunctionId, live: &Live, standing: StoreStanding) -> FunctionActivity {
+fn read(function: &Function, standing: StoreStanding) -> FunctionActivity {
+    let live = &function.live;
     let queue = live.local_queue();
     let reports_queue = standing == StoreStanding::Leader && queue.pending > 0;
 
     FunctionActivity {
         queue: reports_queue.then_some(queue),
-        id: id.clone(),
+        id: function.id.clone(),
+        ejected: function.replicas_ejected(),
         called: live.calls.last_local_call(),
         in_flight: live.calls.in_flight.get(),
         waiting: live.calls.local_waiting(),

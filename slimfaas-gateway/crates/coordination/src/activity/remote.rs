@@ -173,6 +173,13 @@ impl RemoteActivity {
             .max_by_key(UseExample::relevance)
     }
 
+    /// Returns the most replicas of the function that any one peer has ejected.
+    pub(super) fn ejected(&self, id: &FunctionId) -> u32 {
+        let reports = self.0.values().filter_map(|peer| peer.functions.get(id));
+        let counts = reports.map(|function| function.reported.ejected);
+        counts.max().unwrap_or(0)
+    }
+
     /// Takes the work that peers have reported for the function since the last call.
     pub(super) fn take_work(&mut self, id: &FunctionId) -> Work {
         let mut sum = Work::default();
@@ -388,6 +395,7 @@ mod tests {
             example: None,
             browser_waited_at: 0,
             queue: None,
+            ejected: 0,
         });
 
         Digest {

@@ -3,11 +3,13 @@
 use std::sync::atomic::AtomicU32;
 
 use slimfaas_model::example::{UseExample, UseState};
+use slimfaas_model::net::address::{Address, BaseUrl};
 use slimfaas_peer::PeerNetworkOptions;
 use slimfaas_peer::key::{KeySource, Keys};
 use slimfaas_peer::stats::PeerCallOutcome;
 use slimfaas_registry::FunctionReport;
 use slimfaas_registry::live::Live;
+use slimfaas_registry::pod::{Pod, PodInstance, PodState};
 use slimfaas_registry::usage::QueueCounts;
 
 use super::*;
@@ -316,4 +318,30 @@ async fn a_gateway_with_a_stale_view_is_unready_unless_it_is_the_last() {
     one.is_view_stale.send_replace(false);
     until("the other one leaves", || !is_ready(&two)).await;
     assert!(is_ready(&one));
+}
+
+#[tokio::test]
+async fn shares_ejections_until_they_end() {
+    let [one, two] = ["one", "two"].map(member);
+    let mut running = report("f");
+    running.replicas_requested = 1;
+    running.pods.push(Pod {
+        name: "f-0".into(),
+        url: Some(BaseUrl::http(Address::Socket(([127, 0, 0, 1], 1).into()))),
+        direct_url: None,
+        instance: PodInstance::default(),
+        state: PodState::Ready,
+        message: None,
+    });
+    one.registry.put(running);
+    introduce(&[&one, &two]);
+
+    let endpoint = Arc::clone(&one.registry.view().route("f").unwrap().endpoints[0]);
+    while !endpoint.health.record_failure() {}
+    one.live("f").calls.note_call(Tick::of(clock::now()));
+    one.live("f").calls.in_flight.enter();
+    until("the peer knows", || two.live("f").ejected_by_peer() == 1).await;
+
+    endpoint.health.record_success(std::iter::empty());
+    until("it has ended", || two.live("f").ejected_by_peer() == 0).await;
 }

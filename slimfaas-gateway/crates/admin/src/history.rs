@@ -236,6 +236,11 @@ impl ScaleObserver for History {
         records.change(id, |record| record.record_acceptance(from, to, reason));
     }
 
+    fn abandoned(&self, id: &FunctionId) {
+        let mut records = self.records.lock();
+        records.change(id, FunctionRecord::forget_request);
+    }
+
     fn refused(&self, id: &FunctionId, error: &ScaleError) {
         let mut records = self.records.lock();
         match error {

@@ -49,6 +49,9 @@ pub trait ScaleObserver: Send + Sync + 'static {
     /// Reports that the orchestrator has accepted a new replica count.
     fn decided(&self, function: &FunctionId, from: u32, to: u32, reason: &Reason);
 
+    /// Reports that a request has failed or was superseded.
+    fn abandoned(&self, _function: &FunctionId) {}
+
     /// Reports that the orchestrator refused to scale; the scaler retries later.
     fn refused(&self, _function: &FunctionId, _error: &ScaleError) {}
 
@@ -445,6 +448,10 @@ impl Scaler {
         let Scaling { from, to, .. } = outcome.scaling;
         let function = &outcome.scaling.function;
         let reason = &outcome.reason;
+
+        if outcome.result.is_err() {
+            self.observer.abandoned(function);
+        }
 
         match &outcome.result {
             Ok(()) => {

@@ -109,7 +109,7 @@ pub(super) struct FunctionRecord {
     kept_up_at: u64,
     #[serde(skip)]
     observation: Option<ScalerObservation>,
-    /// This gateway's latest scale request, until the replicas change.
+    /// This gateway's latest scale request, until it is abandoned or the replicas change.
     #[serde(skip)]
     sent: Option<OwnScaling>,
     /// The latest request that was accepted. Others may follow it before the registry shows it.
@@ -140,6 +140,13 @@ struct OwnScaling {
     from: u32,
     to: u32,
     reason: Reason,
+}
+
+impl OwnScaling {
+    /// Returns whether this request explains a change. A scale-down may remove only the idle pods.
+    fn explains(&self, from: u32, to: u32) -> bool {
+        self.from == from && (self.to == to || (self.to..self.from).contains(&to))
+    }
 }
 
 /// Last observed state of the queue.
@@ -306,7 +313,7 @@ impl FunctionRecord {
         let own = [self.accepted.take(), sent]
             .into_iter()
             .flatten()
-            .find(|own| own.from == before.requested && own.to == current.requested);
+            .find(|own| own.explains(before.requested, current.requested));
 
         let own_reason = own.as_ref().map(|own| &own.reason);
         let details = match own_reason.or_else(|| before.reason_for(current)) {
@@ -374,6 +381,11 @@ impl FunctionRecord {
     pub(super) fn record_acceptance(&mut self, from: u32, to: u32, reason: &Reason) {
         let reason = reason.clone();
         self.accepted = Some(OwnScaling { from, to, reason });
+    }
+
+    /// Forgets the latest request, so that it explains no later change by another client.
+    pub(super) fn forget_request(&mut self) {
+        self.sent = None;
     }
 
     /// Records that the orchestrator rejected a scale request.

@@ -144,10 +144,22 @@ fn starting_pod(function: &str, number: u32) -> Pod {
 struct Counts {
     passes: AtomicUsize,
     refusals: AtomicUsize,
+    abandoned: AtomicUsize,
+    requested: Mutex<Vec<String>>,
     decided: Mutex<Vec<String>>,
 }
 
 impl ScaleObserver for Counts {
+    fn requested(&self, function: &FunctionId, from: u32, to: u32, reason: &Reason) {
+        self.requested
+            .lock()
+            .push(format!("{} {from} -> {to} {reason}", function.name));
+    }
+
+    fn abandoned(&self, _function: &FunctionId) {
+        self.abandoned.fetch_add(1, Ordering::Relaxed);
+    }
+
     fn decided(&self, function: &FunctionId, from: u32, to: u32, reason: &Reason) {
         self.decided
             .lock()
@@ -638,6 +650,25 @@ async fn slow_or_failed_scaling_does_not_delay_other_functions() {
             _ => running.check_asked(&[(2_000, "a", 1)]),
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn reports_a_request_when_it_is_sent_and_when_it_is_abandoned() {
+    let slow = ScaleFault::Slow(Duration::from_secs(2));
+    let running = start_with_fault(&[("a", spec(""))], Some(("a", slow)));
+    running.orchestrator.refusals.store(1, Ordering::SeqCst);
+    let abandoned = || running.counts.abandoned.load(Ordering::Relaxed);
+    at(&running, 1_000).await;
+    running.call("a");
+
+    at(&running, 1_500).await;
+    assert_eq!(*running.counts.requested.lock(), ["a 0 -> 1 call"]);
+    assert_eq!(abandoned(), 0);
+
+    // The first request is refused, and its retry is accepted.
+    at(&running, 10_000).await;
+    running.check_decided(&["a 0 -> 1 call"]);
+    assert_eq!(abandoned(), 1);
 }
 
 #[tokio::test(start_paused = true)]

@@ -201,6 +201,27 @@ fn names_the_reason_for_its_own_request_although_the_decision_has_changed() {
 }
 
 #[test]
+fn a_scale_down_explains_fewer_replicas_unless_it_was_abandoned() {
+    for (is_abandoned, to, expected) in [
+        (false, 1, "Scaled from 5 to 1 (it is not in use)"),
+        (false, 3, "Scaled from 5 to 3 (it is not in use)"),
+        (false, 0, "Scaled from 5 to 0 (by another client)"),
+        (true, 1, "Scaled from 5 to 1 (by another client)"),
+    ] {
+        let mut fixture = Fixture::new();
+        fixture.record.record_request(5, 1, &Reason::Idle);
+        if is_abandoned {
+            fixture.record.forget_request();
+        }
+
+        fixture.pass(5, &[], wants(5, Reason::Call));
+        fixture.pass(to, &[], wants(5, Reason::Call));
+
+        assert_eq!(fixture.texts(), [expected]);
+    }
+}
+
+#[test]
 fn knows_why_a_peer_has_woken_the_function_in_a_burst() {
     let mut fixture = Fixture::new();
 

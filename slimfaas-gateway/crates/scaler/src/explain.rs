@@ -704,8 +704,13 @@ pub fn describe_scheduled_calls(spec: &FunctionSpec) -> String {
 
     let mut times = Vec::new();
     for call in &spec.durable.schedules {
-        let zone = call.time_zone.as_deref().unwrap_or("UTC");
-        times.push(format!("`{}` ({zone})", call.schedule));
+        // The parser accepts line breaks between the fields, and any padding of the zone.
+        let fields: Vec<&str> = call.schedule.split_whitespace().collect();
+        let zone = match call.time_zone.as_deref().map(str::trim) {
+            None | Some("") => "UTC",
+            Some(zone) => zone,
+        };
+        times.push(format!("`{}` ({zone})", fields.join(" ")));
     }
     format!(" Scheduled calls: {}.", short_list(&times))
 }

@@ -369,9 +369,10 @@ mod tests {
     #[test]
     fn names_the_times_of_scheduled_calls_but_not_their_paths() {
         let mut spec = FunctionSpec::default();
-        for (hour, zone) in [(1, None), (2, Some("Europe/Paris")), (3, None), (4, None)] {
+        let zones = [None, Some(" Europe/Paris\n"), Some(""), None];
+        for (hour, zone) in (1..).zip(zones) {
             spec.durable.schedules.push(ScheduledCall {
-                schedule: format!("0 {hour} * * *"),
+                schedule: format!("0 {hour}\n* * *"),
                 time_zone: zone.map(str::to_owned),
                 path: Some("/secret".to_owned()),
                 ..ScheduledCall::default()

@@ -312,7 +312,11 @@ mod tests {
 
             let pod = "The release of web waits for 1 unready pod: web-2.";
             assert_eq!(text.contains(pod), names_pod, "{text}");
-            assert_eq!(text.contains("last working"), names_old_version, "{text}");
+            assert_eq!(
+                text.contains("earlier version"),
+                names_old_version,
+                "{text}"
+            );
         }
     }
 

@@ -13,7 +13,7 @@ use slimfaas_model::function::WorkloadKind;
 use slimfaas_model::plan::{Conflict, Mesh, PodPorts};
 use slimfaas_model::problem::Problem;
 use slimfaas_model::scaling::autoscaler::Autoscaler;
-use slimfaas_model::scaling::workload::WakeStep;
+use slimfaas_model::scaling::workload::{Rollout, WakeStep};
 use slimfaas_model::service::{FunctionServices, ServiceState, ServiceStatus};
 use slimfaas_model::spec::{Pause, UpstreamProtocol};
 use slimfaas_platform::clock;
@@ -233,6 +233,21 @@ fn replicas_share_their_ports_and_probes_only_if_those_are_equal() {
     assert!(Arc::ptr_eq(&stored("a").ports, &stored("b").ports));
     assert!(Arc::ptr_eq(&stored("a").serving, &stored("b").serving));
     assert_eq!(*stored("c"), changed);
+}
+
+#[test]
+fn only_the_controller_tells_whether_a_release_has_old_pods() {
+    for (status, has_old_pods) in [(Rollout::Unfinished, true), (Rollout::Complete, false)] {
+        let mut index = index();
+        let mut released = function("d1", "web");
+        released.rollout = Some(status);
+        index.put_workload(released);
+
+        let state = index.report(&id("web")).expect("a function").workload;
+
+        assert_eq!(state.rollout, Rollout::Unfinished);
+        assert_eq!(state.has_old_pods, has_old_pods);
+    }
 }
 
 #[test]

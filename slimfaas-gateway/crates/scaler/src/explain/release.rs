@@ -35,8 +35,9 @@ pub fn describe_release(function: &Function) -> String {
     }
     text.push('.');
 
+    // The old pods may be the unready ones, as when a release repairs a broken one.
     if function.workload.has_old_pods && function.replicas_ready() > 0 {
-        text += " Meanwhile, the ready pods answer, including those of the last working version.";
+        text += " Meanwhile, the ready pods answer, and may still run the earlier version.";
     }
     text
 }

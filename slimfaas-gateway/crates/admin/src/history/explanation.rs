@@ -256,6 +256,7 @@ mod tests {
 
     use slimfaas_model::function::FunctionId;
     use slimfaas_model::net::address::{Address, BaseUrl};
+    use slimfaas_model::scaling::autoscaler::Autoscaler;
     use slimfaas_model::scaling::workload::Rollout;
     use slimfaas_model::spec::{FunctionSpec, ScheduledCall};
     use slimfaas_platform::clock::Tick;
@@ -349,6 +350,32 @@ mod tests {
             let text = reasons.summarize(ReasonDetail::Requests).unwrap().text;
 
             assert!(text.contains(expected), "{text}");
+        }
+    }
+
+    #[test]
+    fn replica_max_is_reached_only_where_it_limits_the_replicas() {
+        let hpa = Arc::new(Autoscaler {
+            name: "web".into(),
+            is_keda: false,
+            replicas_min: 1,
+        });
+        for (scale, replicas_requested, autoscaler, expected) in [
+            (r#"{"ReplicaMax": 3}"#, 2, None, None),
+            (r#"{"ReplicaMax": 3}"#, 3, None, Some(3)),
+            (r#"{"ReplicaMax": 3}"#, 3, Some(hpa), None),
+            ("{}", 10, None, Some(10)),
+        ] {
+            let annotations = [("SlimFaas/Scale".to_owned(), scale.to_owned())];
+            let (spec, _) = slimfaas_config::annotations::parse(&annotations.into());
+            let (function, _) = register(FunctionReport {
+                spec: Arc::new(spec),
+                replicas_requested,
+                autoscaler,
+                ..web()
+            });
+
+            assert_eq!(reached_replica_max(&function), expected, "{scale}");
         }
     }
 

@@ -63,6 +63,7 @@ struct State {
 }
 
 struct Run {
+    name: RunName,
     seen: SeenRun,
     /// The run's next transition, due at `at_ms`.
     next: Transition,
@@ -140,7 +141,10 @@ impl Runs {
 
     pub fn seen(&self) -> Arc<SeenRuns> {
         let state = self.state();
-        let runs = state.runs.iter().map(|(id, run)| (*id, run.seen.clone()));
+        let runs = state
+            .runs
+            .values()
+            .map(|run| (run.name.clone(), run.seen.clone()));
         Arc::new(runs.collect())
     }
 
@@ -193,14 +197,14 @@ impl Runs {
 impl State {
     /// Creates a suspended run, unless it already exists.
     fn create(&mut self, run: &RunToStart) {
-        let RunName { id, job } = run.name.clone();
+        let name = run.name.clone();
+        let id = name.id;
         if self.runs.contains_key(&id) {
             return;
         }
 
         self.created += 1;
         let seen = SeenRun {
-            job,
             state: RunState::Pending,
             failure: None,
             queued_ms: run.queued_ms,
@@ -209,7 +213,6 @@ impl State {
             is_leaving: false,
             // The token that `unsuspend` must present; unique for each creation.
             held: Some(self.created.to_string().into()),
-            duplicates: Vec::new(),
         };
 
         // While faults are injected, a few runs are deleted by others before they start.
@@ -219,7 +222,15 @@ impl State {
             Transition::Nothing
         };
         let at_ms = self.now_ms + self.rng.within(DELETE_SUSPENDED_AFTER_MS);
-        self.runs.insert(id, Run { seen, next, at_ms });
+        self.runs.insert(
+            id,
+            Run {
+                name,
+                seen,
+                next,
+                at_ms,
+            },
+        );
         self.has_changed = true;
     }
 

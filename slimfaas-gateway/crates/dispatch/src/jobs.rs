@@ -17,7 +17,7 @@ pub mod stats;
 mod trace;
 pub mod worker;
 
-pub use self::actions::{genuine_runs, in_order, queued_in_start_order};
+pub use self::actions::{in_order, queued_in_start_order};
 pub use self::reasons::dependency_failure;
 
 #[cfg(test)]

@@ -20,7 +20,7 @@ use slimfaas_kube_objects::watches::WatchNotice;
 use slimfaas_model::function::FunctionId;
 use slimfaas_orchestrator::jobs::DiscoveredJobs;
 use slimfaas_orchestrator::run_name::RunName;
-use slimfaas_orchestrator::seen_runs::{SeenRuns, index_runs};
+use slimfaas_orchestrator::seen_runs::SeenRuns;
 use slimfaas_platform::workers::send_if_changed;
 use slimfaas_registry::listing::{Excess, ListState, Listing, NAMESPACE_SCHEDULES_MAX};
 use tokio::sync::{Notify, watch};
@@ -180,12 +180,13 @@ impl KubeJobs {
             return;
         }
 
-        let runs = state
+        let runs: SeenRuns = state
             .runs
             .iter()
-            .map(|(uid, run)| (run.id, run.refined(uid, index)))
-            .filter(|(_, run)| index.namespaces.serves(&run.job.namespace));
-        send_if_changed(&self.runs, Some(Arc::new(index_runs(runs))));
+            .filter(|(_, run)| index.namespaces.serves(&run.name.job.namespace))
+            .map(|(uid, run)| (run.name.clone(), run.refined(uid, index)))
+            .collect();
+        send_if_changed(&self.runs, Some(Arc::new(runs)));
     }
 
     /// Returns the template for the runs of a job that a CronJob defines.
@@ -199,7 +200,7 @@ impl KubeJobs {
     /// Returns the UID of a run's Job.
     pub(crate) fn job_uid(&self, name: &RunName) -> Option<Uid> {
         let state = self.state.lock();
-        let (uid, _) = state.runs.iter().find(|(_, run)| run.is_named(name))?;
+        let (uid, _) = state.runs.iter().find(|(_, run)| run.name == *name)?;
         Some(Uid::clone(uid))
     }
 }

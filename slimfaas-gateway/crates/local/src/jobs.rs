@@ -98,7 +98,7 @@ impl LocalJobs {
         self.handles.lock().insert(run.name.id, handle);
 
         if self.start_sender.send(local_run).is_err() {
-            self.forget(run.name.id);
+            self.forget(&run.name);
             return Err(JobError::Unavailable("the gateway is shutting down".into()));
         }
         Ok(())
@@ -107,7 +107,6 @@ impl LocalJobs {
     /// Lists a run as pending. Returns false, and changes nothing, if it is already listed.
     fn add_pending(&self, run: &RunToStart) -> bool {
         let pending = SeenRun {
-            job: run.name.job.clone(),
             state: RunState::Pending,
             failure: None,
             queued_ms: run.queued_ms,
@@ -115,20 +114,19 @@ impl LocalJobs {
             ttl_ms: u64::from(run.spec.ttl_seconds) * 1000,
             is_leaving: false,
             held: None,
-            duplicates: Vec::new(),
         };
 
         let mut is_new = false;
         self.change(|runs| {
-            is_new = !runs.contains_key(&run.name.id);
-            runs.entry(run.name.id).or_insert(pending);
+            is_new = !runs.contains_key(&run.name);
+            runs.entry(run.name.clone()).or_insert(pending);
         });
         is_new
     }
 
-    pub(crate) fn state(&self, id: RunId) -> Option<RunState> {
+    pub(crate) fn state(&self, name: &RunName) -> Option<RunState> {
         let runs = self.runs.borrow();
-        let run = runs.as_ref()?.get(&id)?;
+        let run = runs.as_ref()?.get(name)?;
         Some(run.state.clone())
     }
 
@@ -138,19 +136,19 @@ impl LocalJobs {
     }
 
     /// Forgets a run that has ended, or stops one, whose task then forgets it.
-    pub(crate) fn delete(&self, id: RunId) -> Result<(), JobError> {
-        let state = self.state(id).ok_or(JobError::Unknown)?;
+    pub(crate) fn delete(&self, name: &RunName) -> Result<(), JobError> {
+        let state = self.state(name).ok_or(JobError::Unknown)?;
         if state.is_over() {
-            self.forget(id);
+            self.forget(name);
             return Ok(());
         }
 
         self.change(|runs| {
-            if let Some(run) = runs.get_mut(&id) {
+            if let Some(run) = runs.get_mut(name) {
                 run.is_leaving = true;
             }
         });
-        if let Some(handle) = self.handles.lock().get(&id) {
+        if let Some(handle) = self.handles.lock().get(&name.id) {
             handle.stop.cancel();
         }
         Ok(())
@@ -167,21 +165,21 @@ impl LocalJobs {
             .send_modify(|runs| change(Arc::make_mut(runs.get_or_insert_default())));
     }
 
-    pub(crate) fn set_state(&self, id: RunId, state: RunState, failure: Option<StartFailure>) {
+    pub(crate) fn set_state(&self, name: &RunName, state: RunState, failure: Option<StartFailure>) {
         self.change(|runs| {
-            if let Some(run) = runs.get_mut(&id) {
+            if let Some(run) = runs.get_mut(name) {
                 run.state = state;
                 run.failure = failure;
             }
         });
     }
 
-    pub(crate) fn forget(&self, id: RunId) {
-        if let Some(handle) = self.handles.lock().remove(&id) {
+    pub(crate) fn forget(&self, name: &RunName) {
+        if let Some(handle) = self.handles.lock().remove(&name.id) {
             handle.stop.cancel();
         }
         self.change(|runs| {
-            runs.remove(&id);
+            runs.remove(name);
         });
     }
 

@@ -9,7 +9,7 @@ const SUFFIX_CHARACTERS: u32 = 12;
 const SUFFIX_RADIX: u32 = 36;
 
 /// The identity of a run, from which its name in the orchestrator is derived.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RunName {
     /// Unique id of the run.
     pub id: RunId,
@@ -18,6 +18,12 @@ pub struct RunName {
 }
 
 impl RunName {
+    /// Names the run of `job` that has this `id`.
+    pub fn new(id: RunId, job: &FunctionId) -> Self {
+        let job = job.clone();
+        Self { id, job }
+    }
+
     /// Returns `{job}-slimfaas-job-{12 letters and digits}`: the same on every gateway, and unique
     /// per run.
     pub fn text(&self) -> String {

@@ -4,18 +4,17 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use slimfaas_model::failure::StartFailure;
-use slimfaas_model::function::FunctionId;
-use slimfaas_model::id::RunId;
 use slimfaas_model::job::RunState;
 
-/// The runs observed in an orchestrator, by id.
-pub type SeenRuns = BTreeMap<RunId, SeenRun>;
+use crate::run_name::RunName;
+
+/// The runs observed in an orchestrator. An id alone identifies none of them, since any tenant can
+/// copy it into the labels of a Job.
+pub type SeenRuns = BTreeMap<RunName, SeenRun>;
 
 /// The observed state of one run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SeenRun {
-    /// Job that the run belongs to.
-    pub job: FunctionId,
     /// Current state in the orchestrator.
     pub state: RunState,
     /// The reason why the pod of the run is not created, does not start, or has failed.
@@ -31,22 +30,6 @@ pub struct SeenRun {
     /// Instance id of a run that is suspended until it is confirmed. A run that is recreated gets
     /// another value.
     pub held: Option<Arc<str>>,
-    /// Further runs that claim the same id. Any tenant can copy the labels of a Job, and only the
-    /// store knows which namespace has the original.
-    pub duplicates: Vec<SeenRun>,
-}
-
-/// Indexes runs by their id. The first run with an id has the others as [`SeenRun::duplicates`].
-pub fn index_runs(runs: impl IntoIterator<Item = (RunId, SeenRun)>) -> SeenRuns {
-    let mut indexed = SeenRuns::new();
-    for (id, run) in runs {
-        if let Some(first) = indexed.get_mut(&id) {
-            first.duplicates.push(run);
-        } else {
-            indexed.insert(id, run);
-        }
-    }
-    indexed
 }
 
 impl SeenRun {

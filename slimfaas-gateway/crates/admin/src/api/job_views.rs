@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use slimfaas_api::jobs::{JobStatus, RunRow, RunStatus, RunningJob, ScheduleRow, ScheduleStatus};
 use slimfaas_dispatch::jobs::handle::Jobs;
 use slimfaas_dispatch::jobs::resolve::Requester;
-use slimfaas_dispatch::jobs::{dependency_failure, genuine_runs, in_order, queued_in_start_order};
+use slimfaas_dispatch::jobs::{dependency_failure, in_order, queued_in_start_order};
 use slimfaas_dispatch::queue::store_rejection;
 use slimfaas_model::access::visibility::Visibility;
 use slimfaas_model::function::FunctionId;
@@ -55,7 +55,7 @@ pub(super) fn runs(
     detail: RunDetail,
 ) -> Result<Vec<RunRow>, Rejection> {
     let view = jobs.store.jobs().map_err(store_rejection)?;
-    let observed_runs = observe_runs(jobs, &view);
+    let observed_runs = jobs.runner.runs().borrow().clone().unwrap_or_default();
 
     let mut runs = in_order(&view);
     runs.retain(|(_, run)| run.job == *job);
@@ -91,12 +91,6 @@ pub(super) fn runs(
     Ok(rows)
 }
 
-/// Returns what the orchestrator reports about all runs.
-fn observe_runs(jobs: &Jobs, view: &JobsView) -> SeenRuns {
-    let reported = jobs.runner.runs().borrow().clone().unwrap_or_default();
-    genuine_runs(view, &reported)
-}
-
 /// Returns whether the run has left the queue and is not being deleted.
 fn is_created(run: &JobRun) -> bool {
     !matches!(run.phase, RunPhase::Deleting { .. } | RunPhase::Queued)
@@ -105,7 +99,7 @@ fn is_created(run: &JobRun) -> bool {
 fn run_row(id: RunId, run: &JobRun, observed_runs: &SeenRuns, position_in_queue: i64) -> RunRow {
     RunRow {
         name: run_name(id, run),
-        status: run_status(run, observed_runs.get(&id)),
+        status: run_status(run, observed_runs.get(&RunName::new(id, &run.job))),
         id: id.to_string(),
         position_in_queue,
         in_queue_timestamp: ticks(run.queued_ms),
@@ -118,7 +112,7 @@ fn run_row(id: RunId, run: &JobRun, observed_runs: &SeenRuns, position_in_queue:
 fn running_job(id: RunId, run: &JobRun, observed_runs: &SeenRuns) -> RunningJob {
     RunningJob {
         name: run_name(id, run),
-        status: run_status(run, observed_runs.get(&id)),
+        status: run_status(run, observed_runs.get(&RunName::new(id, &run.job))),
         element_id: id.to_string(),
         in_queue_timestamp: ticks(run.queued_ms),
         start_timestamp: run.started_ms().map_or(NOT_STARTED, ticks),
@@ -129,8 +123,7 @@ fn run_name(id: RunId, run: &JobRun) -> String {
     if run.phase == RunPhase::Queued {
         return run.job.name.to_string();
     }
-    let job = run.job.clone();
-    RunName { id, job }.text()
+    RunName::new(id, &run.job).text()
 }
 
 /// Returns the status from the log or, between start and end, from the orchestrator.
@@ -155,7 +148,8 @@ fn run_status(run: &JobRun, observed_run: Option<&SeenRun>) -> RunStatus {
 
 /// Returns why a run has failed or does not start.
 fn reason(jobs: &Jobs, id: RunId, run: &JobRun, observed_runs: &SeenRuns) -> Option<String> {
-    let observed = observed_runs.get(&id).and_then(SeenRun::reason);
+    let name = RunName::new(id, &run.job);
+    let observed = observed_runs.get(&name).and_then(SeenRun::reason);
     match &run.phase {
         RunPhase::Queued => {
             let encoded = jobs.store.job_spec(id).ok().flatten()?;
@@ -164,10 +158,7 @@ fn reason(jobs: &Jobs, id: RunId, run: &JobRun, observed_runs: &SeenRuns) -> Opt
         }
         RunPhase::Started {
             is_created: false, ..
-        } => jobs.runner.creation_failure(&RunName {
-            id,
-            job: run.job.clone(),
-        }),
+        } => jobs.runner.creation_failure(&name),
         RunPhase::Started { .. } | RunPhase::Deleting { .. } => observed,
         RunPhase::Finished { end, .. } => match end {
             // The stored reason may be truncated.
@@ -188,7 +179,7 @@ pub(super) fn status(
     audience: &Audience,
     home: &str,
 ) -> Vec<JobStatus> {
-    let observed_runs = observe_runs(jobs, view);
+    let observed_runs = jobs.runner.runs().borrow().clone().unwrap_or_default();
     let mut runs_by_job: BTreeMap<&FunctionId, Vec<(RunId, &JobRun)>> = BTreeMap::new();
     for (id, run) in in_order(view) {
         runs_by_job.entry(&run.job).or_default().push((id, run));

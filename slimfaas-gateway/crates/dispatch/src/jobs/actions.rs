@@ -10,6 +10,7 @@ use slimfaas_model::id::{RunId, ScheduleId};
 use slimfaas_model::job::{JobSpec, RunState, ScheduleRequest};
 use slimfaas_model::net::client::ClientId;
 use slimfaas_model::time::cron::Cron;
+use slimfaas_orchestrator::run_name::RunName;
 use slimfaas_orchestrator::seen_runs::{SeenRun, SeenRuns};
 use slimfaas_registry::listing::Listing;
 use slimfaas_store::state::jobs::command::{JobCommand, RunEnd};
@@ -34,7 +35,7 @@ pub(crate) enum RunAction {
 pub(crate) struct RunActions {
     /// Commands to propose to the log.
     pub commands: Vec<JobCommand>,
-    pub requests: Vec<(RunId, RunAction)>,
+    pub requests: Vec<(RunName, RunAction)>,
     /// Expiry of the next run, in milliseconds of log time.
     pub next_expiry_ms: Option<u64>,
 }
@@ -67,17 +68,19 @@ pub(crate) fn decide_runs(input: &RunsInput<'_>) -> RunActions {
         if input.busy.contains(id) {
             continue;
         }
+
+        let name = RunName::new(*id, &run.job);
         if surplus.contains(id) {
-            actions.requests.push((*id, RunAction::Check));
+            actions.requests.push((name, RunAction::Check));
         } else {
-            actions.reconcile_stored_run(*id, run, input);
+            actions.reconcile_stored_run(name, run, input);
         }
     }
 
-    for (id, seen) in input.seen {
+    for (name, seen) in input.seen {
         let is_active = !seen.is_leaving && !seen.state.is_over();
-        if is_active && !input.view.runs.contains_key(id) && !input.busy.contains(id) {
-            actions.reconcile_unknown_run(*id, seen);
+        if is_active && !input.view.runs.contains_key(&name.id) && !input.busy.contains(&name.id) {
+            actions.reconcile_unknown_run(name.clone(), seen);
         }
     }
 
@@ -91,7 +94,7 @@ fn surplus_runs(input: &RunsInput<'_>) -> BTreeSet<RunId> {
 
     for (id, run) in in_order(input.view).into_iter().rev() {
         let is_finished = matches!(run.phase, RunPhase::Finished { .. });
-        if !is_finished || input.seen.contains_key(&id) {
+        if !is_finished || input.seen.contains_key(&RunName::new(id, &run.job)) {
             continue;
         }
 
@@ -107,8 +110,9 @@ fn surplus_runs(input: &RunsInput<'_>) -> BTreeSet<RunId> {
 impl RunActions {
     /// Adds the action, if any, that brings a run of the log and its state in the orchestrator into
     /// agreement.
-    fn reconcile_stored_run(&mut self, id: RunId, run: &JobRun, input: &RunsInput<'_>) {
-        let observed_run = input.seen.get(&id);
+    fn reconcile_stored_run(&mut self, name: RunName, run: &JobRun, input: &RunsInput<'_>) {
+        let id = name.id;
+        let observed_run = input.seen.get(&name);
 
         match run.phase {
             RunPhase::Queued if input.unsatisfiable.contains(&id) => {
@@ -117,10 +121,10 @@ impl RunActions {
             // `start_commands` decides which queued runs get a slot.
             RunPhase::Queued => {}
             RunPhase::Started { is_created, .. } => match observed_run {
-                Some(observed_run) => self.reconcile_started_run(id, run, observed_run),
-                None if !is_created => self.requests.push((id, RunAction::Create)),
+                Some(observed_run) => self.reconcile_started_run(name, run, observed_run),
+                None if !is_created => self.requests.push((name, RunAction::Create)),
                 // The watch has not shown the run for a grace period, so it is looked up directly.
-                None if input.missing.contains(&id) => self.requests.push((id, RunAction::Check)),
+                None if input.missing.contains(&id) => self.requests.push((name, RunAction::Check)),
                 // The run was just created, and the orchestrator's watch may not show it yet.
                 None => {}
             },
@@ -128,16 +132,17 @@ impl RunActions {
             RunPhase::Finished { at_ms, .. } => {
                 let expiry_ms = at_ms.saturating_add(run.ttl_ms);
                 if expiry_ms <= input.now_ms {
-                    self.add_removal(id, observed_run);
+                    self.add_removal(name, observed_run);
                 } else if self.next_expiry_ms.is_none_or(|next| expiry_ms < next) {
                     self.next_expiry_ms = Some(expiry_ms);
                 }
             }
-            RunPhase::Deleting { .. } => self.add_removal(id, observed_run),
+            RunPhase::Deleting { .. } => self.add_removal(name, observed_run),
         }
     }
 
-    fn reconcile_started_run(&mut self, id: RunId, run: &JobRun, seen: &SeenRun) {
+    fn reconcile_started_run(&mut self, name: RunName, run: &JobRun, seen: &SeenRun) {
+        let id = name.id;
         let end = match &seen.state {
             RunState::Succeeded => Some(RunEnd::Succeeded),
             RunState::Failed(_) => Some(RunEnd::failed(&seen.reason().unwrap_or_default())),
@@ -151,29 +156,29 @@ impl RunActions {
             // later never starts.
             self.commands.push(JobCommand::Created { id });
         } else if seen.held.is_some() && !seen.is_leaving {
-            self.requests.push((id, RunAction::Unsuspend));
+            self.requests.push((name, RunAction::Unsuspend));
         }
     }
 
-    fn add_removal(&mut self, id: RunId, seen: Option<&SeenRun>) {
+    fn add_removal(&mut self, name: RunName, seen: Option<&SeenRun>) {
         match seen {
             Some(seen) if seen.is_leaving => {}
-            Some(_) => self.requests.push((id, RunAction::Remove)),
-            None => self.requests.push((id, RunAction::Check)),
+            Some(_) => self.requests.push((name, RunAction::Remove)),
+            None => self.requests.push((name, RunAction::Check)),
         }
     }
 
     /// Handles a run that the orchestrator has, but the log does not.
-    fn reconcile_unknown_run(&mut self, id: RunId, seen: &SeenRun) {
+    fn reconcile_unknown_run(&mut self, name: RunName, seen: &SeenRun) {
         if seen.held.is_some() {
             // A late request created it: the log has already forgotten the run.
-            self.requests.push((id, RunAction::Remove));
+            self.requests.push((name, RunAction::Remove));
             return;
         }
 
         self.commands.push(JobCommand::Adopt {
-            id,
-            job: seen.job.clone(),
+            id: name.id,
+            job: name.job,
             queued_ms: seen.queued_ms,
             started_ms: seen.started_ms,
             ttl_ms: seen.ttl_ms,
@@ -200,7 +205,7 @@ fn slot_usage<'a>(input: &RunsInput<'a>) -> BTreeMap<&'a FunctionId, SlotUsage> 
     for (id, run) in input.view.runs.iter().filter(|(_, run)| run.holds_slot()) {
         let usage = by_job.entry(&run.job).or_default();
         usage.used += 1;
-        if let Some(seen) = input.seen.get(id)
+        if let Some(seen) = input.seen.get(&RunName::new(*id, &run.job))
             && seen.state == RunState::ImagePullBackOff
         {
             usage.without_image += 1;
@@ -234,21 +239,6 @@ fn start_commands(input: &RunsInput<'_>) -> Vec<JobCommand> {
     }
 
     commands
-}
-
-/// Returns the `seen` runs without those that claim the id of another namespace's stored run.
-pub fn genuine_runs(view: &JobsView, seen: &SeenRuns) -> SeenRuns {
-    let mut genuine = SeenRuns::new();
-    for (id, first) in seen {
-        let stored = view.runs.get(id);
-        let mut claims = std::iter::once(first).chain(&first.duplicates);
-        let found =
-            claims.find(|claim| stored.is_none_or(|run| run.job.namespace == claim.job.namespace));
-        if let Some(run) = found {
-            genuine.insert(*id, run.clone());
-        }
-    }
-    genuine
 }
 
 /// All runs in the order in which they were queued.
@@ -421,7 +411,6 @@ mod tests {
     use bytes::Bytes;
     use chrono::TimeDelta;
     use slimfaas_config::jobs::configured as configured_schedule;
-    use slimfaas_orchestrator::seen_runs::index_runs;
 
     use super::*;
 
@@ -431,6 +420,10 @@ mod tests {
 
     fn job() -> FunctionId {
         FunctionId::new("demo", "report")
+    }
+
+    fn name(number: u8) -> RunName {
+        RunName::new(id(number), &job())
     }
 
     fn run(order: u64, phase: RunPhase) -> JobRun {
@@ -449,7 +442,6 @@ mod tests {
 
     fn seen(state: RunState, is_leaving: bool) -> SeenRun {
         SeenRun {
-            job: job(),
             state,
             failure: None,
             queued_ms: 1,
@@ -457,7 +449,6 @@ mod tests {
             ttl_ms: 100,
             is_leaving,
             held: None,
-            duplicates: Vec::new(),
         }
     }
 
@@ -479,11 +470,15 @@ mod tests {
 
     /// The actions for one run in this phase, 1000 ms after 1970.
     fn for_run(phase: RunPhase, shown: Option<SeenRun>, missing: bool) -> RunActions {
+        let seen: SeenRuns = shown.into_iter().map(|shown| (name(1), shown)).collect();
+        for_seen_runs(phase, &seen, missing)
+    }
+
+    fn for_seen_runs(phase: RunPhase, seen: &SeenRuns, missing: bool) -> RunActions {
         let view = JobsView {
             runs: BTreeMap::from([(id(1), run(0, phase))]),
             ..JobsView::default()
         };
-        let seen: SeenRuns = shown.into_iter().map(|shown| (id(1), shown)).collect();
         let missing = if missing {
             BTreeSet::from([id(1)])
         } else {
@@ -491,7 +486,7 @@ mod tests {
         };
         let input = RunsInput {
             view: &view,
-            seen: &seen,
+            seen,
             now_ms: 1000,
             concurrency: &BTreeMap::from([(job(), 1)]),
             blocked: &BTreeSet::new(),
@@ -527,7 +522,7 @@ mod tests {
 
     fn request(action: RunAction) -> RunActions {
         RunActions {
-            requests: vec![(id(1), action)],
+            requests: vec![(name(1), action)],
             ..nothing()
         }
     }
@@ -574,29 +569,15 @@ mod tests {
 
     #[test]
     fn a_job_of_another_namespace_neither_ends_nor_hides_a_run() {
-        let view = JobsView {
-            runs: BTreeMap::from([(id(1), run(0, CREATED))]),
-            ..JobsView::default()
-        };
-        let forged = SeenRun {
-            job: FunctionId::new("intruder", "report"),
-            ..seen(RunState::Succeeded, false)
-        };
+        // The namespaces sort before and after that of the run.
+        for namespace in ["attacker", "intruder"] {
+            let forged = RunName::new(id(1), &FunctionId::new(namespace, "report"));
+            let mut shown = SeenRuns::from([(forged, seen(RunState::Succeeded, false))]);
+            assert_eq!(for_seen_runs(CREATED, &shown, false), nothing());
 
-        for (claims, expected) in [
-            (vec![forged.clone()], nothing()),
-            (
-                vec![forged.clone(), held(false)],
-                request(RunAction::Unsuspend),
-            ),
-            (vec![held(false), forged], request(RunAction::Unsuspend)),
-        ] {
-            let reported = index_runs(claims.into_iter().map(|claim| (id(1), claim)));
-            check(
-                CREATED,
-                genuine_runs(&view, &reported).remove(&id(1)),
-                expected,
-            );
+            shown.insert(name(1), held(false));
+            let expected = request(RunAction::Unsuspend);
+            assert_eq!(for_seen_runs(CREATED, &shown, false), expected);
         }
     }
 
@@ -646,7 +627,10 @@ mod tests {
         view.runs.get_mut(&id_of(0)).unwrap().job = FunctionId::new("other", "report");
         let input = RunsInput {
             view: &view,
-            seen: &SeenRuns::from([(id_of(1), seen(RunState::Succeeded, false))]),
+            seen: &SeenRuns::from([(
+                RunName::new(id_of(1), &job()),
+                seen(RunState::Succeeded, false),
+            )]),
             now_ms: 1000,
             concurrency: &BTreeMap::new(),
             blocked: &BTreeSet::new(),
@@ -655,7 +639,8 @@ mod tests {
             unsatisfiable: &BTreeSet::new(),
         };
 
-        assert_eq!(decide_runs(&input).requests, [(id_of(2), RunAction::Check)]);
+        let oldest = RunName::new(id_of(2), &job());
+        assert_eq!(decide_runs(&input).requests, [(oldest, RunAction::Check)]);
     }
 
     #[test]
@@ -677,10 +662,10 @@ mod tests {
         };
         let running = || seen(RunState::Running, false);
         let shown = SeenRuns::from([
-            (id(0), running()),
-            (id(7), held(true)),
-            (id(8), held(false)),
-            (id(9), running()),
+            (name(0), running()),
+            (name(7), held(true)),
+            (name(8), held(false)),
+            (name(9), running()),
         ]);
         let input = RunsInput {
             view: &view,
@@ -703,7 +688,7 @@ mod tests {
         };
         let check = |input: &RunsInput<'_>, mut commands: Vec<JobCommand>| {
             commands.push(adopt.clone());
-            let requests = vec![(id(8), RunAction::Remove)];
+            let requests = vec![(name(8), RunAction::Remove)];
             assert_eq!(
                 decide_runs(input),
                 RunActions {
@@ -740,7 +725,7 @@ mod tests {
                 .iter()
                 .cloned()
                 .zip(0_u8..)
-                .map(|(state, number)| (id(number), seen(state, false)));
+                .map(|(state, number)| (name(number), seen(state, false)));
             let queued = states.len()..states.len() + 9;
             let phases = states
                 .iter()

@@ -121,6 +121,7 @@ fn run_failures(
     let mut checked_dependencies = BTreeSet::new();
 
     for (&id, run) in &view.runs {
+        let name = RunName::new(id, &run.job);
         let reason = match (&run.phase, dependencies.get(&id)) {
             (RunPhase::Queued, Some(dependency_names)) => {
                 let is_unchecked = checked_dependencies.insert((&run.job, dependency_names));
@@ -130,13 +131,12 @@ fn run_failures(
                     None
                 }
             }
-            (RunPhase::Started { .. }, _) => observed_runs.get(&id).and_then(SeenRun::reason),
+            (RunPhase::Started { .. }, _) => observed_runs.get(&name).and_then(SeenRun::reason),
             _ => None,
         };
 
         if let Some(reason) = reason {
-            let job = run.job.clone();
-            failures.push((RunName { id, job }, reason));
+            failures.push((name, reason));
         }
     }
 

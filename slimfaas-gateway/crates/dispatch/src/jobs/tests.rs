@@ -326,7 +326,7 @@ async fn fires_once(planned: DateTime<Utc>, kill_after_ms: i64) {
         .borrow()
         .clone()
         .unwrap_or_default();
-    let of_processes: Vec<RunId> = seen.keys().copied().collect();
+    let of_processes: Vec<RunId> = seen.keys().map(|name| name.id).collect();
     assert_eq!(
         of_processes,
         view.runs.keys().copied().collect::<Vec<_>>(),
@@ -376,7 +376,7 @@ async fn limits_concurrent_log_streams() {
             .runs()
             .borrow()
             .as_ref()
-            .is_some_and(|runs| runs.contains_key(&id))
+            .is_some_and(|runs| runs.keys().any(|name| name.id == id))
     };
     until("it runs", is_running).await;
     let (logs, streamer) = logs::channel();
@@ -491,7 +491,7 @@ async fn a_run_starts_after_a_panic_of_the_first_attempt() {
             .runs()
             .borrow()
             .as_ref()
-            .is_some_and(|runs| runs.contains_key(&id))
+            .is_some_and(|runs| runs.keys().any(|name| name.id == id))
     })
     .await;
     assert!(runner.has_panicked.load(Ordering::Relaxed));

@@ -80,7 +80,7 @@ pub struct JobsWorker {
     reported_causes: ReportedCauses,
     /// Dependencies of queued and started runs.
     dependencies: BTreeMap<RunId, Vec<String>>,
-    failed_actions: BTreeMap<RunId, FailedAction>,
+    failed_actions: BTreeMap<RunName, FailedAction>,
     recent_actions: BTreeMap<RunId, RecentAction>,
     /// Created runs that the orchestrator does not show.
     missing: GracePeriods<RunId>,
@@ -89,7 +89,7 @@ pub struct JobsWorker {
     /// The jobs and clients whose due schedules had no room for their runs in the last pass.
     postponed: BTreeSet<(FunctionId, ClientId)>,
     /// Requests in progress, by their task in `requests`.
-    pending_actions: BTreeMap<task::Id, (RunId, RunAction)>,
+    pending_actions: BTreeMap<task::Id, (RunName, RunAction)>,
     requests: JoinSet<Result<(), RetryLater>>,
 }
 
@@ -282,18 +282,17 @@ impl JobsWorker {
     /// and adds the resulting commands and deadlines to `pass`.
     fn reconcile_runs(&mut self, view: &JobsView, pass: &mut Pass) {
         // Nothing can be decided before the orchestrator has listed its runs.
-        let Some(reported_runs) = self.jobs.runner.runs().borrow().clone() else {
+        let Some(observed_runs) = self.jobs.runner.runs().borrow().clone() else {
             return;
         };
-        let observed_runs = actions::genuine_runs(view, &reported_runs);
         self.reported_causes
             .report(&self.jobs, view, &observed_runs, &self.dependencies);
 
         let actions = self.advance_timers_and_decide(view, &observed_runs);
         pass.commands
             .extend(actions.commands.into_iter().map(Command::Job));
-        for (id, action) in actions.requests {
-            self.spawn_unless_throttled(id, action, view, &observed_runs);
+        for (name, action) in actions.requests {
+            self.spawn_unless_throttled(name, action, view, &observed_runs);
         }
 
         if let Some(expiry_ms) = actions.next_expiry_ms {
@@ -319,7 +318,7 @@ impl JobsWorker {
 
         // Forget the backoff of runs that are gone.
         self.failed_actions
-            .retain(|id, _| view.runs.contains_key(id) || observed_runs.contains_key(id));
+            .retain(|name, _| view.runs.contains_key(&name.id) || observed_runs.contains_key(name));
         // A request that has had no visible effect by its deadline may be sent again.
         self.recent_actions
             .retain(|_, recent| recent.repeat_at > now);
@@ -328,8 +327,10 @@ impl JobsWorker {
         let unobserved_runs = view
             .runs
             .iter()
-            .filter(|(id, run)| actions::is_created(run) && !observed_runs.contains_key(id))
-            .map(|(id, _)| *id);
+            .filter(|(_, run)| actions::is_created(run))
+            .map(|(id, run)| RunName::new(*id, &run.job))
+            .filter(|name| !observed_runs.contains_key(name))
+            .map(|name| name.id);
         let missing = self.missing.update(unobserved_runs.collect(), now);
 
         // A missing job or dependency may still be deployed, so it has a grace period too.
@@ -350,12 +351,12 @@ impl JobsWorker {
 
     /// Returns the runs with a request in progress, or in backoff.
     fn busy_runs(&self, now: Instant) -> BTreeSet<RunId> {
-        let in_progress = self.pending_actions.values().map(|(id, _)| *id);
+        let in_progress = self.pending_actions.values().map(|(name, _)| name.id);
         let in_backoff = self
             .failed_actions
             .iter()
             .filter(|(_, failed)| failed.retry_at > now)
-            .map(|(id, _)| *id);
+            .map(|(name, _)| name.id);
         in_progress.chain(in_backoff).collect()
     }
 
@@ -507,39 +508,32 @@ impl JobsWorker {
     /// progress. The next pass repeats the decision.
     fn spawn_unless_throttled(
         &mut self,
-        id: RunId,
+        name: RunName,
         action: RunAction,
         view: &JobsView,
         observed_runs: &SeenRuns,
     ) {
         let was_just_sent = self
             .recent_actions
-            .get(&id)
+            .get(&name.id)
             .is_some_and(|recent| recent.action == action);
         if was_just_sent || self.requests.len() >= REQUESTS_MAX {
             return;
         }
 
         // A run may exist only in the log, or only in the orchestrator.
-        let stored_run = view.runs.get(&id);
-        let observed_run = observed_runs.get(&id);
-        let job = match (stored_run, observed_run) {
-            (Some(stored_run), _) => stored_run.job.clone(),
-            (None, Some(observed_run)) => observed_run.job.clone(),
-            (None, None) => return,
-        };
         let request = DecidedAction {
             action,
-            name: RunName { id, job },
-            phase: stored_run.map(|run| run.phase.clone()),
-            seen: observed_run.cloned(),
+            name: name.clone(),
+            phase: view.runs.get(&name.id).map(|run| run.phase.clone()),
+            seen: observed_runs.get(&name).cloned(),
         };
 
         let jobs = self.jobs.clone();
         let task = self
             .requests
             .spawn(async move { executor::execute(&jobs, request).await });
-        self.pending_actions.insert(task.id(), (id, action));
+        self.pending_actions.insert(task.id(), (name, action));
     }
 
     fn request_ended(&mut self, joined: Result<(task::Id, Result<(), RetryLater>), JoinError>) {
@@ -547,35 +541,35 @@ impl JobsWorker {
             Ok((task, _)) => *task,
             Err(error) => error.id(),
         };
-        let Some((id, action)) = self.pending_actions.remove(&task) else {
+        let Some((name, action)) = self.pending_actions.remove(&task) else {
             return;
         };
 
         match joined {
             Ok((_, Ok(()))) => {
-                self.failed_actions.remove(&id);
+                self.failed_actions.remove(&name);
                 let repeat_at = clock::now() + EFFECT_TIMEOUT;
                 self.recent_actions
-                    .insert(id, RecentAction { action, repeat_at });
+                    .insert(name.id, RecentAction { action, repeat_at });
             }
-            Ok((_, Err(RetryLater))) => self.back_off(id),
+            Ok((_, Err(RetryLater))) => self.back_off(name),
             Err(error) => {
-                tracing::error!(run = %id, %error, "a task of a job's run panicked; will retry");
-                self.back_off(id);
+                tracing::error!(run = %name.id, %error, "a task of a job's run panicked; will retry");
+                self.back_off(name);
             }
         }
     }
 
-    fn back_off(&mut self, id: RunId) {
+    fn back_off(&mut self, name: RunName) {
         self.jobs.stats.failed_requests.add(1, &[]);
 
         let mut backoff = self
             .failed_actions
-            .remove(&id)
+            .remove(&name)
             .map_or(BACKOFF, |failed| failed.backoff);
         let retry_at = clock::now() + backoff.next_delay();
         self.failed_actions
-            .insert(id, FailedAction { backoff, retry_at });
+            .insert(name, FailedAction { backoff, retry_at });
     }
 }
 

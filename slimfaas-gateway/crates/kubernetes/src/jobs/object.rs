@@ -590,8 +590,10 @@ mod tests {
         });
         assert_eq!(job["spec"], spec);
 
-        let found = ObservedRun::of(&start(None)).unwrap().seen;
-        assert_eq!(&*found.job.name, "report");
+        let observed = ObservedRun::of(&start(None)).unwrap();
+        assert_eq!(&*observed.name.job.name, "report");
+
+        let found = observed.seen;
         assert_eq!(found.queued_ms, 1000);
         assert_eq!(found.started_ms, 2000);
         assert_eq!(found.ttl_ms, 9000);

@@ -18,7 +18,7 @@ const IMAGE_ERRORS: [&str; 3] = ["ImagePullBackOff", "ErrImagePull", "InvalidIma
 
 #[derive(Clone, Debug)]
 pub(crate) struct ObservedRun {
-    pub(super) id: RunId,
+    pub(super) name: RunName,
     /// The Job, as the owner of the run's pods.
     pub(super) owner: PodOwner,
     pub(super) seen: SeenRun,
@@ -51,7 +51,6 @@ impl ObservedRun {
         };
 
         let seen = SeenRun {
-            job: name.job,
             state: state(job),
             failure: None,
             queued_ms: label_millis(job, object::QUEUED),
@@ -59,19 +58,13 @@ impl ObservedRun {
             ttl_ms: requested_ttl_millis(job),
             is_leaving: job.metadata.deletion_timestamp.is_some(),
             held: held_uid.map(Into::into),
-            duplicates: Vec::new(),
         };
 
         Some(Self {
-            id,
+            name,
             owner: PodOwner::new(namespace, JOB, object_name),
             seen,
         })
-    }
-
-    /// Returns whether this is the run `name`. The id is no proof, since any tenant can copy it.
-    pub(super) fn is_named(&self, name: &RunName) -> bool {
-        self.id == name.id && self.seen.job == name.job
     }
 
     /// Returns the run of the Job with this UID, with what its pods and Events add.
@@ -200,10 +193,10 @@ mod tests {
 
         for (namespace, expected) in [("demo", true), ("shop", false)] {
             let name = RunName {
-                id: run.id,
+                id: run.name.id,
                 job: FunctionId::new(namespace, "report"),
             };
-            assert_eq!(run.is_named(&name), expected, "{namespace}");
+            assert_eq!(run.name == name, expected, "{namespace}");
         }
     }
 

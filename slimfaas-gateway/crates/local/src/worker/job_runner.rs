@@ -93,12 +93,12 @@ impl JobRunner for LocalOrchestrator {
     }
 
     fn exists<'a>(&'a self, run: &'a RunName) -> OrchestratorFuture<'a, Result<bool, JobError>> {
-        let exists = self.local_jobs.state(run.id).is_some();
+        let exists = self.local_jobs.state(run).is_some();
         Box::pin(ready(Ok(exists)))
     }
 
     fn delete<'a>(&'a self, run: &'a RunName) -> OrchestratorFuture<'a, Result<(), JobError>> {
-        Box::pin(ready(self.local_jobs.delete(run.id)))
+        Box::pin(ready(self.local_jobs.delete(run)))
     }
 
     fn logs<'a>(
@@ -123,12 +123,12 @@ pub(super) async fn run(orchestrator: Arc<LocalOrchestrator>, run: LocalRun) {
     run.output.close();
 
     if run.stop.is_cancelled() {
-        jobs.forget(id);
+        jobs.forget(&run.name);
         return;
     }
 
     tracing::info!(job = %run.name.job, run = %id, state = state.as_str(), "job run ended");
-    jobs.set_state(id, state, None);
+    jobs.set_state(&run.name, state, None);
     jobs.note_end(id);
 }
 
@@ -160,7 +160,7 @@ async fn run_attempts(
         let failure = StartFailure::new(FailureSeverity::Delayed, "BackOff", &reason);
         orchestrator
             .local_jobs
-            .set_state(*id, RunState::Pending, Some(failure));
+            .set_state(&run.name, RunState::Pending, Some(failure));
         tokio::select! {
             () = sleep(backoff.next_delay()) => {}
             // The next attempt notices the stop at once, and ends the run.
@@ -184,7 +184,7 @@ async fn run_attempt(
     };
     orchestrator
         .local_jobs
-        .set_state(run.name.id, RunState::Running, None);
+        .set_state(&run.name, RunState::Running, None);
 
     let status = tokio::select! {
         // A requested end takes precedence over the exit that it may have caused.

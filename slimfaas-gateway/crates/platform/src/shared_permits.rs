@@ -49,29 +49,57 @@ pub struct PermitHolder {
 impl PermitHolder {
     /// Waits until the holder has no permit, or its share admits another.
     pub async fn acquire(&self) -> HeldPermit<'_> {
+        self.take().await;
+        HeldPermit(self)
+    }
+
+    /// Like [`Self::acquire`], for a permit that moves to another task or thread.
+    pub async fn acquire_owned(self: Arc<Self>) -> OwnedPermit {
+        self.take().await;
+        OwnedPermit(self)
+    }
+
+    /// Takes a permit if the holder may have it now, even ahead of its waiters.
+    pub fn try_acquire(&self) -> Option<HeldPermit<'_>> {
+        if self.try_take() {
+            Some(HeldPermit(self))
+        } else {
+            None
+        }
+    }
+
+    async fn take(&self) {
         let _turn = self.turn.acquire().await;
         loop {
             // Subscribe before the attempt, so that no release is missed.
             let released = self.permits.released.notified();
-            if let Some(permit) = self.try_acquire() {
-                return permit;
+            if self.try_take() {
+                return;
             }
             released.await;
         }
     }
 
-    /// Takes a permit if the holder may have it now, even ahead of its waiters.
-    pub fn try_acquire(&self) -> Option<HeldPermit<'_>> {
+    fn try_take(&self) -> bool {
         let mut used = self.permits.used.lock();
         let all = Share::new(self.permits.limit, *used);
         let held = self.held.load(Ordering::Relaxed);
         if held > 0 && !all.of(held).admits(1) {
-            return None;
+            return false;
         }
 
         *used += 1;
         self.held.fetch_add(1, Ordering::Relaxed);
-        Some(HeldPermit(self))
+        true
+    }
+
+    fn release(&self) {
+        let mut used = self.permits.used.lock();
+        *used -= 1;
+        self.held.fetch_sub(1, Ordering::Relaxed);
+        drop(used);
+
+        self.permits.released.notify_waiters();
     }
 }
 
@@ -80,13 +108,16 @@ pub struct HeldPermit<'a>(&'a PermitHolder);
 
 impl Drop for HeldPermit<'_> {
     fn drop(&mut self) {
-        let PermitHolder { permits, held, .. } = self.0;
-        let mut used = permits.used.lock();
-        *used -= 1;
-        held.fetch_sub(1, Ordering::Relaxed);
-        drop(used);
+        self.0.release();
+    }
+}
 
-        permits.released.notify_waiters();
+/// A [`HeldPermit`] that keeps its holder alive.
+pub struct OwnedPermit(Arc<PermitHolder>);
+
+impl Drop for OwnedPermit {
+    fn drop(&mut self) {
+        self.0.release();
     }
 }
 

@@ -12,21 +12,30 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use slimfaas_model::net::address::Address;
-use tokio::sync::Semaphore;
 
 use super::{TcpStream, connect_anonymously, resolve};
+use crate::shared_permits::{PermitHolder, SharedPermits};
 
-/// Concurrent DNS lookups of one namespace. A runtime has 512 blocking threads.
-const LOOKUPS_PER_NAMESPACE_MAX: usize = 32;
+/// Concurrent DNS lookups of all namespaces. A runtime has 512 blocking threads.
+const LOOKUPS_MAX: usize = 128;
 
-/// Limits the DNS lookups of each namespace.
+/// Limits the concurrent DNS lookups, and divides them among namespaces.
 ///
 /// A lookup blocks a thread for as long as the name's server is silent, and the same threads read
 /// and write the body files of all namespaces.
-#[derive(Default)]
 pub struct LookupLimiter {
-    /// The permits of each namespace that has a running or waiting lookup.
-    permits: Mutex<BTreeMap<String, Weak<Semaphore>>>,
+    permits: Arc<SharedPermits>,
+    /// The namespaces that have a running or waiting lookup.
+    holders: Mutex<BTreeMap<String, Weak<PermitHolder>>>,
+}
+
+impl Default for LookupLimiter {
+    fn default() -> Self {
+        Self {
+            permits: SharedPermits::new(LOOKUPS_MAX),
+            holders: Mutex::default(),
+        }
+    }
 }
 
 impl LookupLimiter {
@@ -51,8 +60,7 @@ impl LookupLimiter {
         namespace: &str,
         lookup: impl FnOnce() -> T + Send + 'static,
     ) -> io::Result<T> {
-        let permits = self.permits_of(namespace);
-        let permit = permits.acquire_owned().await.map_err(io::Error::other)?;
+        let permit = self.holder_of(namespace).acquire_owned().await;
 
         // The thread holds the permit, since a timeout of the caller does not end the lookup.
         let task = tokio::task::spawn_blocking(move || {
@@ -62,16 +70,16 @@ impl LookupLimiter {
         task.await.map_err(io::Error::other)
     }
 
-    fn permits_of(&self, namespace: &str) -> Arc<Semaphore> {
-        let mut by_namespace = self.permits.lock();
-        if let Some(permits) = by_namespace.get(namespace).and_then(Weak::upgrade) {
-            return permits;
+    fn holder_of(&self, namespace: &str) -> Arc<PermitHolder> {
+        let mut holders = self.holders.lock();
+        if let Some(holder) = holders.get(namespace).and_then(Weak::upgrade) {
+            return holder;
         }
 
-        by_namespace.retain(|_, permits| permits.strong_count() > 0);
-        let permits = Arc::new(Semaphore::new(LOOKUPS_PER_NAMESPACE_MAX));
-        by_namespace.insert(namespace.to_owned(), Arc::downgrade(&permits));
-        permits
+        holders.retain(|_, holder| holder.strong_count() > 0);
+        let holder = Arc::new(self.permits.holder());
+        holders.insert(namespace.to_owned(), Arc::downgrade(&holder));
+        holder
     }
 }
 
@@ -152,10 +160,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn abandoned_lookups_of_one_namespace_leave_threads_for_others() {
+    fn abandoned_lookups_of_some_namespaces_leave_threads_for_others() {
+        const HOSTILE: [&str; 8] = ["evil", "b", "c", "d", "e", "f", "g", "h"];
+
+        // The first lookup of each namespace may exceed the limit.
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_time()
-            .max_blocking_threads(LOOKUPS_PER_NAMESPACE_MAX + 1)
+            .max_blocking_threads(LOOKUPS_MAX + HOSTILE.len())
             .build()
             .unwrap();
 
@@ -165,11 +176,13 @@ mod tests {
 
             // Each lookup hangs until its sender is dropped.
             let mut senders = Vec::new();
-            for _ in 0..2 * LOOKUPS_PER_NAMESPACE_MAX {
-                let (sender, receiver) = std::sync::mpsc::channel::<()>();
-                senders.push(sender);
-                let hanging = limiter.run("evil", move || receiver.recv());
-                assert!(timeout(Duration::ZERO, hanging).await.is_err());
+            for namespace in HOSTILE {
+                for _ in 0..LOOKUPS_MAX {
+                    let (sender, receiver) = std::sync::mpsc::channel::<()>();
+                    senders.push(sender);
+                    let hanging = limiter.run(namespace, move || receiver.recv());
+                    assert!(timeout(Duration::ZERO, hanging).await.is_err());
+                }
             }
 
             let of_other = timeout(patience, limiter.run("shop", || 7)).await;

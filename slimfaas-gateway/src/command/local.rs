@@ -144,10 +144,15 @@ impl StarterArguments {
 }
 
 impl ManifestFiles {
-    /// Returns the variables that the files may refer to. The first file locates the project.
-    fn variables(&self) -> BTreeMap<String, String> {
+    /// Returns the directory of the first file, which is empty for the working directory.
+    fn project(&self) -> &Path {
         let dir = self.file.first().and_then(|file| file.parent());
-        project::variables(dir.unwrap_or(Path::new("")))
+        dir.unwrap_or(Path::new(""))
+    }
+
+    /// Returns the variables that the files may refer to.
+    fn variables(&self) -> BTreeMap<String, String> {
+        project::variables(self.project())
     }
 
     /// Returns the manifest and its warnings.
@@ -216,6 +221,7 @@ fn up(files: ManifestFiles, serving: &ServingArguments) -> Result<(), CliFailure
     let variables = files.variables();
     let (manifest, warnings) = files.load(&variables)?;
     let config = configure(&manifest, warnings, serving)?;
+    mark_project(files.project(), &manifest);
 
     let listen = config.listen.address;
     let reload = ManifestReload {
@@ -314,14 +320,16 @@ fn serve(
     config: &Config,
     serving: &ServingArguments,
 ) -> Result<()> {
+    mark_project(Path::new("."), manifest);
+
     let gateways = source::local(manifest.clone(), reload, serving.clean, config)?;
     let token_file = admin_token_file(&gateways).unwrap_or_default();
     let store_directory = store_directory(&gateways);
     let runtime = control_runtime()?;
     let termination = gateway::listen_for_signals(&runtime)?;
 
-    // Other commands trust the endpoint files only while these handles keep them locked.
-    let mut endpoint_locks = Vec::new();
+    // Other commands trust the endpoint file only while this handle keeps it locked.
+    let mut endpoint_lock = None;
     gateway::run_gateways(runtime, termination, gateways, |app| {
         warn_of_servable_secrets(manifest, config);
         warn_of_temporary_state(&manifest.state);
@@ -332,7 +340,7 @@ fn serve(
             store_directory: store_directory.clone(),
             dashboard: app.dashboard_link(),
         };
-        endpoint_locks = record_endpoint(&endpoint, &manifest.state.directory);
+        endpoint_lock = record_endpoint(&endpoint, &manifest.state.directory);
         let functions = function_table(manifest, config.listen.address);
         announce(&banner(&functions, &endpoint));
     })
@@ -389,21 +397,27 @@ fn gateway_urls(manifest: &Manifest, listen: IpAddr) -> Vec<String> {
         .collect()
 }
 
-fn record_endpoint(endpoint: &LocalEndpoint, state_dir: &Path) -> Vec<fs::File> {
-    let written = project::write_endpoint(endpoint, state_dir).map(Some);
-    let claimed = project::claim_working_directory(endpoint, state_dir);
+/// Keeps the commands in `project` away from the cluster of the kubeconfig.
+fn mark_project(project: &Path, manifest: &Manifest) {
+    if let Err(error) = project::mark(project, &manifest.state.directory) {
+        tracing::warn!(
+            %error,
+            "failed to mark the directory as local; other commands may need --url"
+        );
+    }
+}
 
-    let mut locks = Vec::new();
-    for result in [written, claimed] {
-        match result {
-            Ok(lock) => locks.extend(lock),
-            Err(error) => tracing::warn!(
+fn record_endpoint(endpoint: &LocalEndpoint, state_dir: &Path) -> Option<fs::File> {
+    match project::write_endpoint(endpoint, state_dir) {
+        Ok(lock) => Some(lock),
+        Err(error) => {
+            tracing::warn!(
                 %error,
-                "failed to record the gateway's address; other commands may need --url"
-            ),
+                "failed to record the gateway's address; other commands need --url"
+            );
+            None
         }
     }
-    locks
 }
 
 fn banner(function_table: &str, endpoint: &LocalEndpoint) -> String {

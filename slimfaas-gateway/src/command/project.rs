@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::BufReader;
+use std::io::{BufReader, ErrorKind};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, symlink};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
@@ -17,19 +17,6 @@ use slimfaas_platform::directory;
 
 /// The file in the state directory that holds the [`LocalEndpoint`].
 const ENDPOINT_FILE: &str = "endpoint.json";
-
-/// Starts the extension of a directory from [`claim_working_directory`]. No manifest's name does.
-const CLAIM_PREFIX: &str = "_";
-
-/// Returns whether the working directory belongs to a project with a manifest, or a gateway has
-/// ever been started in it.
-fn exists_here() -> bool {
-    let directories = state_directories(Path::new("."));
-    let has_run_here = directories
-        .iter()
-        .any(|dir| dir.join(ENDPOINT_FILE).is_file() || !manifest_directories(dir).is_empty());
-    has_run_here || find_root().is_some()
-}
 
 /// Returns the closest directory with a manifest, from the working directory upwards.
 pub(super) fn find_root() -> Option<PathBuf> {
@@ -122,13 +109,26 @@ fn absolute_path_variable(name: &str) -> Option<PathBuf> {
 
 /// Finds the gateway that this user has started in the working directory, or in the project above it.
 pub(super) fn find_gateway() -> LocalGateway {
-    match find_in(Path::new(".")).or_else(|| find_in(&find_root()?)) {
-        Some(endpoint) => LocalGateway::Running(endpoint),
-        None if find_root().is_some_and(|root| load_manifest(&root).is_none()) => {
-            LocalGateway::InvalidManifest
-        }
-        None if exists_here() => LocalGateway::Stopped,
-        None => LocalGateway::Absent,
+    let here = Path::new(".");
+    if let Some(endpoint) = find_in(here).or_else(|| find_in(&find_root()?)) {
+        return LocalGateway::Running(endpoint);
+    }
+
+    if let Some(root) = find_root() {
+        return match load_manifest(&root) {
+            Some(_) => LocalGateway::Stopped { marker: None },
+            None => LocalGateway::InvalidManifest,
+        };
+    }
+
+    let marker = state_directories(here)
+        .iter()
+        .map(|dir| marker_of(dir))
+        .find(|marker| marker.is_dir());
+    if marker.is_some() {
+        LocalGateway::Stopped { marker }
+    } else {
+        LocalGateway::Absent
     }
 }
 
@@ -143,22 +143,25 @@ fn find_in(project: &Path) -> Option<LocalEndpoint> {
     directories.extend(load_manifest(project).map(|manifest| manifest.state.directory));
 
     // The manifest may have another name, or be invalid at the moment.
-    if let Ok(entries) = fs::read_dir(project.join(".slimfaas")) {
-        directories.extend(entries.flatten().map(|entry| entry.path()));
-    }
+    directories.extend(entries_of(&project.join(".slimfaas")));
     for dir in state_directories(project) {
         directories.extend(manifest_directories(&dir));
         directories.push(dir);
     }
 
     // The project's own gateway takes precedence over one that was only started in its directory.
-    directories.sort_by_key(|dir| is_claim(dir));
+    for dir in state_directories(project) {
+        directories.extend(entries_of(&marker_of(&dir)));
+    }
     directories.iter().find_map(|dir| read_endpoint(dir))
 }
 
-fn is_claim(dir: &Path) -> bool {
-    dir.extension()
-        .is_some_and(|name| name.as_bytes().starts_with(CLAIM_PREFIX.as_bytes()))
+/// Lists a directory, which may not exist.
+fn entries_of(dir: &Path) -> Vec<PathBuf> {
+    let Ok(entries) = fs::read_dir(dir) else {
+        return Vec::new();
+    };
+    entries.flatten().map(|entry| entry.path()).collect()
 }
 
 /// Writes the file, which is valid until the returned handle is closed.
@@ -174,24 +177,27 @@ pub(super) fn write_endpoint(endpoint: &LocalEndpoint, state_dir: &Path) -> Resu
     Ok(file)
 }
 
-/// Records that a gateway was started in the working directory, so that commands there never go on
-/// to a cluster. They cannot derive every `state_dir`, since they do not know the `--file` options,
-/// so they get a copy of the endpoint if they do not find it.
-pub(super) fn claim_working_directory(
-    endpoint: &LocalEndpoint,
-    state_dir: &Path,
-) -> Result<Option<fs::File>> {
-    let project = usable_state_directory(Path::new(".")).context("no directory is writable")?;
-    let state_hash = stable_hash(&[std::path::absolute(state_dir)?.as_os_str().as_bytes()]);
+/// Marks `project` as a directory of local mode, so that commands there do not go on to a cluster
+/// when the gateway has stopped. The marker links to `state_dir`, which commands cannot always
+/// derive, since they do not know the `--file` options.
+pub(super) fn mark(project: &Path, state_dir: &Path) -> Result<()> {
+    let default_dir = usable_state_directory(project).context("no directory is writable")?;
+    let marker = marker_of(&default_dir);
+    directory::create_private(&marker)?;
 
-    // Named like a manifest's directory, so that `manifest_directories` lists it.
-    let dir = project.with_extension(format!("{CLAIM_PREFIX}{state_hash:016x}"));
-    directory::create_private(&dir)?;
-
-    match find_gateway() {
-        LocalGateway::Running(found) if found.urls == endpoint.urls => Ok(None),
-        _ => write_endpoint(endpoint, &dir).map(Some),
+    let target = std::path::absolute(state_dir)?;
+    let name = format!("{:016x}", stable_hash(&[target.as_os_str().as_bytes()]));
+    match symlink(&target, marker.join(name)) {
+        Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error.into()),
+        _ => Ok(()),
     }
+}
+
+/// Returns the directory that [`mark`] creates beside one of the [`state_directories`].
+fn marker_of(default_dir: &Path) -> PathBuf {
+    let mut path = default_dir.as_os_str().to_owned();
+    path.push("-gateways");
+    path.into()
 }
 
 /// Reads the file if it is this user's and a gateway holds its lock. Otherwise it is stale or

@@ -355,6 +355,11 @@ fn commands_stay_local_whatever_the_manifest_is_named() -> Result<()> {
 
         let refusal = "no gateway runs for this directory";
         assert!(shown.contains(refusal), "{state}: {shown}");
+
+        let (_, marker) = shown.rsplit_once("delete ").context("no marker is named")?;
+        fs::remove_dir_all(marker.trim())?;
+        let shown = project.run("slimfaas status 2>&1 || :")?;
+        assert!(!shown.contains(refusal), "{state}: {shown}");
     }
     Ok(())
 }

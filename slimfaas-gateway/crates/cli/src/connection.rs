@@ -94,7 +94,10 @@ pub enum LocalGateway {
     #[default]
     Absent,
     /// The directory is a project whose gateway does not run.
-    Stopped,
+    Stopped {
+        /// The only thing that makes the directory a project, if it has no manifest.
+        marker: Option<PathBuf>,
+    },
     /// The directory's manifest, which may say where its gateway keeps its address, is invalid.
     InvalidManifest,
     /// The gateway runs.
@@ -246,10 +249,16 @@ impl GatewayOptions {
 
             // A command in a project's directory must not reach a cluster just because the local
             // gateway has stopped.
+            let way_back = match &self.local {
+                LocalGateway::Stopped { marker: Some(path) } => {
+                    format!("; to use the cluster here again, delete {}", path.display())
+                }
+                _ => String::new(),
+            };
             ensure!(
                 matches!(self.local, LocalGateway::Absent),
                 "no gateway runs for this directory; start it with `slimfaas local up` or \
-                 `slimfaas local run`, or select one with {GATEWAY_OPTIONS}"
+                 `slimfaas local run`, or select one with {GATEWAY_OPTIONS}{way_back}"
             );
         }
 

@@ -94,7 +94,9 @@ pub(super) async fn run(command: RemoteCommand) -> Result<()> {
         RemoteCommand::Status(remote) => subject::list(&remote.gateway, &remote.output).await,
         RemoteCommand::Report(mut remote) => {
             // It only reads, and the quick start runs it in a clone, which has a local manifest.
-            if let LocalGateway::Stopped | LocalGateway::InvalidManifest = remote.gateway.local {
+            if let LocalGateway::Stopped { .. } | LocalGateway::InvalidManifest =
+                remote.gateway.local
+            {
                 remote.gateway.local = LocalGateway::Absent;
             }
             report::run(&remote.arguments, &remote.gateway, &remote.output).await

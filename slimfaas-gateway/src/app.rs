@@ -596,6 +596,12 @@ fn start_telemetry(config: &Config, source: &FunctionSource) -> Telemetry {
         slimfaas_registry::metrics::register_identity(&instruments, &source.registry);
     }
 
+    let jobs = source.jobs.as_ref().map(|runner| runner.jobs());
+    slimfaas_registry::metrics::register_budgets(&instruments, &source.registry, move || {
+        let listing = jobs.as_ref().map(|jobs| jobs.borrow().listing.clone());
+        listing.unwrap_or_default()
+    });
+
     telemetry
 }
 

@@ -185,6 +185,11 @@ impl Installation {
             .any(|target| target.contains(&path))
     }
 
+    fn metric(&self, name: &str, labels: &[&str]) -> Result<u64> {
+        let text = self.send(EXTERNAL, "GET /metrics", AS_VIEWER)?.text();
+        metrics::sum(&text, name, labels)
+    }
+
     fn wait(&self, what: &str, is_done: impl FnMut() -> Result<bool>) -> Result<()> {
         wait_until(what, TIMEOUT, is_done).with_context(|| self.gateway.log())
     }
@@ -473,6 +478,48 @@ fn metrics_need_the_monitoring_identity_or_a_token() -> Result<()> {
         let answer = installation.send(caller, "GET /metrics", headers)?;
         assert_eq!(answer.status, expected, "{caller} {headers}");
     }
+    Ok(())
+}
+
+#[test]
+fn an_operator_learns_that_the_jobs_of_a_namespace_have_too_many_schedules() -> Result<()> {
+    let installation = Installation::start(&[])?;
+    installation.add_sleeping("api.rival", json!({}))?;
+
+    let schedules = json!(vec![json!({"Schedule": "0 4 1 1 *"}); 500]).to_string();
+    let template = json!({"spec": {"containers": containers(80)}});
+    for number in 0..5 {
+        let name = format!("report-{number}");
+        let job = json!({
+            "metadata": {
+                "name": name, "namespace": "rival", "uid": name,
+                "annotations": {"SlimFaas/Job": "true", "SlimFaas/Schedules": schedules},
+            },
+            "spec": {
+                "schedule": "@daily", "suspend": true,
+                "jobTemplate": {"spec": {"template": template}},
+            },
+        });
+        installation.api.add_object("cronjobs", job);
+    }
+
+    let labels = ["namespace=\"rival\"", "reason=\"job_schedules\""];
+    installation.wait("the metric has the namespace", || {
+        Ok(installation.metric("slimfaas_namespace_not_evaluable", &labels)? == 1)
+    })?;
+
+    let history = |name: &str| {
+        let line = format!("GET /status-function/{name}/history");
+        installation.send(EXTERNAL, &line, AS_VIEWER)
+    };
+    let cause = "SlimFaas/Schedules";
+    let of_job = history("report-0.rival")?.text();
+    assert!(of_job.contains(cause), "{of_job}");
+    let of_function = history("api.rival")?.text();
+    assert!(!of_function.contains(cause), "{of_function}");
+
+    let to_stranger = installation.send(EXTERNAL, "GET /job/report-0.rival", "")?;
+    assert!(!to_stranger.text().contains(cause));
     Ok(())
 }
 

@@ -139,6 +139,9 @@ pub enum Rejection {
     /// [`Self::NotListed`] for an operator, who may learn which budget a namespace exceeds.
     #[error("the namespace is not evaluable, and stays awake: {0}")]
     NotEvaluable(Excess),
+    /// Like [`Self::NotEvaluable`], for a namespace whose functions may still be served.
+    #[error("the jobs of the namespace are not served: {0}")]
+    JobsNotServed(Excess),
     /// The request must come from a proven namespace, but the pod's connection has no identity tag.
     #[error(
         "the node agent had not identified this pod when it connected: try again on a new connection"
@@ -512,6 +515,7 @@ impl Rejection {
             Self::ResponseFailed => ("response-failed", 503, Function, Some(TRANSIENT_SECS)),
             Self::NotListed => ("not-listed", 503, Gateway, Some(TRANSIENT_SECS)),
             Self::NotEvaluable(_) => ("not-listed", 503, Gateway, Some(TRANSIENT_SECS)),
+            Self::JobsNotServed(_) => ("not-listed", 503, Gateway, Some(TRANSIENT_SECS)),
             Self::UntaggedPod => ("not-listed", 503, Gateway, Some(TRANSIENT_SECS)),
             Self::UnknownPod => ("not-listed", 503, Gateway, Some(TRANSIENT_SECS)),
             Self::TooManyWaiting { .. } => ("too-many-waiting", 503, Gateway, Some(BUSY_SECS)),

@@ -4,6 +4,7 @@
 //! that the size of a scrape follows their number and not that of all functions. The counters of
 //! calls start at zero before that, up to [`ZERO_SERIES_FUNCTIONS_MAX`].
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use slimfaas_model::resources::Resources;
@@ -18,6 +19,7 @@ use slimfaas_platform::metrics::{
 
 use crate::agents::direct::DirectTraffic;
 use crate::decision::Reason;
+use crate::listing::{Excess, Listing};
 use crate::registry::Registry;
 use crate::stats::FunctionStats;
 use crate::view::{Function, View};
@@ -45,11 +47,6 @@ pub fn register(instruments: &Instruments, registry: &Arc<Registry>) {
         "1 for a namespace in which some or all workloads could not be listed.",
         unlisted_namespaces,
     );
-    instruments.observe(Arc::clone(registry)).gauge(
-        "slimfaas_namespace_not_evaluable",
-        "1 for a namespace that exceeds its budget, and therefore stays awake without functions.",
-        namespaces_over_budget,
-    );
 
     let instruments = instruments.per_workload();
     register_calls(&instruments, registry);
@@ -67,16 +64,45 @@ fn unlisted_namespaces(registry: &Arc<Registry>, series: &Series<'_>) {
     }
 }
 
-fn namespaces_over_budget(registry: &Arc<Registry>, series: &Series<'_>) {
+/// Declares the metric of the namespaces that exceed a budget. `job_listing` returns the namespaces
+/// whose jobs are known, since those have a budget of their own.
+pub fn register_budgets(
+    instruments: &Instruments,
+    registry: &Arc<Registry>,
+    job_listing: impl Fn() -> Listing + Send + Sync + 'static,
+) {
+    instruments.observe(Arc::clone(registry)).gauge(
+        "slimfaas_namespace_not_evaluable",
+        "1 for a namespace that exceeds its budget, so that some or all of its functions or jobs \
+         are not served.",
+        move |registry: &Arc<Registry>, series: &Series<'_>| {
+            namespaces_over_budget(registry, &job_listing(), series);
+        },
+    );
+}
+
+fn namespaces_over_budget(registry: &Registry, job_listing: &Listing, series: &Series<'_>) {
+    let mut reasons: BTreeMap<Arc<str>, &'static str> = BTreeMap::new();
+    for namespace in job_listing.unlisted() {
+        if job_listing.excess(namespace) == Some(Excess::Schedules) {
+            reasons.insert(Arc::clone(namespace), "job_schedules");
+        }
+    }
+
+    // The budget of the whole namespace takes precedence.
     let view = registry.view();
     for namespace in view.listing().unlisted() {
         if let Some(excess) = view.listing().excess(namespace) {
-            let labels = [
-                KeyValue::new("namespace", Arc::clone(namespace)),
-                KeyValue::new("reason", <&str>::from(excess)),
-            ];
-            series.observe(&labels, true);
+            reasons.insert(Arc::clone(namespace), excess.into());
         }
+    }
+
+    for (namespace, reason) in reasons {
+        let labels = [
+            KeyValue::new("namespace", namespace),
+            KeyValue::new("reason", reason),
+        ];
+        series.observe(&labels, true);
     }
 }
 

@@ -289,7 +289,7 @@ spec:
           for: 5m
           labels: {severity: warning}
           annotations:
-            summary: The namespace {{ $labels.namespace }} exceeds its budget, so it stays awake, and some or all of its functions answer 503.
+            summary: The namespace {{ $labels.namespace }} exceeds its budget, so some or all of its functions or jobs answer 503, and it may stay awake.
             runbook: The metric's label `reason` names the cause, and the gateway's log gives the remedy.
         - alert: SlimFaasWatchesFailing
           expr: sum by (namespace) (increase(slimfaas_api_server_watch_failures_total[3m])) > 0

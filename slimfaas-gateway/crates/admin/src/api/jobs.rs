@@ -341,9 +341,12 @@ impl<'a> JobHandler<'a> {
     /// Returns the rejection for a job that is not known, or is hidden from the caller.
     fn unknown_job(&self) -> Rejection {
         if self.was_listed {
-            Rejection::NotFound
-        } else {
-            Rejection::NotListed
+            return Rejection::NotFound;
+        }
+
+        match self.jobs.definitions.listing().excess(&self.job.namespace) {
+            Some(excess) if self.is_operator => Rejection::JobsNotServed(excess),
+            _ => Rejection::NotListed,
         }
     }
 

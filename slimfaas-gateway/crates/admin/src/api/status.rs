@@ -63,22 +63,29 @@ pub(super) async fn one(
     )))
 }
 
-/// Fails with the cause and the remedy if `name` is unknown because its namespace is not evaluable.
-/// A plain name may be that of a namespace's group.
+/// Fails with the cause and the remedy if `name` is unknown, and its namespace or the jobs in it
+/// exceed their budget. A plain name may be that of a namespace's group.
 pub(super) fn check_evaluable(api: &Api, name: &str) -> Result<(), Rejection> {
     let view = api.registry.view();
     let namespace = name.rsplit('.').next().unwrap_or(name);
 
-    match view.listing().excess(namespace) {
-        Some(excess)
-            if view
-                .function_or_member(view.own_namespace(), name)
-                .is_none()
-                && view.find_group(name).is_none() =>
-        {
-            Err(Rejection::NotEvaluable(excess))
-        }
-        _ => Ok(()),
+    let rejection = if let Some(excess) = view.listing().excess(namespace) {
+        Rejection::NotEvaluable(excess)
+    } else if let Some(jobs) = &api.jobs
+        && let Some(excess) = jobs.definitions.listing().excess(namespace)
+    {
+        Rejection::JobsNotServed(excess)
+    } else {
+        return Ok(());
+    };
+
+    let is_function = view
+        .function_or_member(view.own_namespace(), name)
+        .is_some();
+    if is_function || view.find_group(name).is_some() {
+        Ok(())
+    } else {
+        Err(rejection)
     }
 }
 

@@ -317,6 +317,23 @@ fn a_new_pod_that_calls_the_service_never_reaches_the_gateways_namespace() -> Re
 }
 
 #[test]
+fn an_unknown_address_is_counted_once_if_it_calls_the_service() -> Result<()> {
+    let mut installation = Installation::start(&[])?;
+    let _own = installation.add_running("api.own", json!({}))?;
+    let count = || installation.metric("slimfaas_unknown_addresses", &[]);
+    let before = count()?;
+
+    for caller in [NEW_POD, NEW_POD, RIVAL] {
+        let from = [127, 0, 0, caller].into();
+        let mut connection = Connection::open_from(from, installation.gateway.address)?;
+        connection.send("GET /function/api/ HTTP/1.1\r\nHost: slimfaas.own:5000\r\n\r\n")?;
+        connection.answer()?;
+    }
+
+    installation.wait("the address is counted", || Ok(count()? == before + 1))
+}
+
+#[test]
 fn a_private_job_looks_absent_to_external_callers() -> Result<()> {
     const ID: &str = "0190a6b0-0000-7000-8000-000000000001";
 

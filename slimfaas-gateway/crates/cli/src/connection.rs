@@ -134,14 +134,14 @@ impl LocalEndpoint {
 pub(super) struct NotFound(pub(super) String);
 
 /// The thing that a request asks for, which does not exist if the response is 404.
-pub(super) struct RequestSubject {
+pub(super) struct RequestedResource {
     description: String,
     /// The function, group or job that it is or belongs to, as the user has named it.
     name: Option<String>,
     remedy: &'static str,
 }
 
-impl RequestSubject {
+impl RequestedResource {
     pub(super) fn new(description: impl Into<String>, name: Option<&str>) -> Self {
         Self {
             description: description.into(),
@@ -150,7 +150,7 @@ impl RequestSubject {
         }
     }
 
-    /// Narrows the subject to a part of it, such as "a replica".
+    /// Narrows the resource to a part of it, such as "a replica".
     pub(super) fn part(self, part: &str) -> Self {
         let description = format!("{part} of {}", self.description);
         Self {
@@ -362,9 +362,9 @@ impl GatewayConnection {
     pub(super) async fn get<T: DeserializeOwned>(
         &self,
         path: &str,
-        subject: &RequestSubject,
+        resource: &RequestedResource,
     ) -> Result<T> {
-        self.send(Method::GET, path, subject).await
+        self.send(Method::GET, path, resource).await
     }
 
     /// Sends a request without a body, and parses the response.
@@ -372,9 +372,9 @@ impl GatewayConnection {
         &self,
         method: Method,
         path: &str,
-        subject: &RequestSubject,
+        resource: &RequestedResource,
     ) -> Result<T> {
-        let response = self.open(method, path, Bytes::new(), subject).await?;
+        let response = self.open(method, path, Bytes::new(), resource).await?;
         read_model(response).await
     }
 
@@ -383,16 +383,20 @@ impl GatewayConnection {
         &self,
         path: &str,
         body: &impl Serialize,
-        subject: &RequestSubject,
+        resource: &RequestedResource,
     ) -> Result<T> {
         let json = serde_json::to_vec(body)?;
-        let response = self.open(Method::POST, path, json.into(), subject).await?;
+        let response = self.open(Method::POST, path, json.into(), resource).await?;
         read_model(response).await
     }
 
     /// Copies a response to standard output as it arrives.
-    pub(super) async fn copy_to_stdout(&self, path: &str, subject: &RequestSubject) -> Result<()> {
-        let mut response = self.open(Method::GET, path, Bytes::new(), subject).await?;
+    pub(super) async fn copy_to_stdout(
+        &self,
+        path: &str,
+        resource: &RequestedResource,
+    ) -> Result<()> {
+        let mut response = self.open(Method::GET, path, Bytes::new(), resource).await?;
         let interrupted = "the output was interrupted; run the command again";
         while let Some(chunk) = response.chunk().await.context(interrupted)? {
             print(&chunk)?;
@@ -403,8 +407,10 @@ impl GatewayConnection {
     /// Parses the first event of the status stream.
     pub(super) async fn first_status_event<T: DeserializeOwned>(&self) -> Result<T> {
         let path = "/status-functions-stream";
-        let subject = RequestSubject::new("the status", None);
-        let mut response = self.open(Method::GET, path, Bytes::new(), &subject).await?;
+        let resource = RequestedResource::new("the status", None);
+        let mut response = self
+            .open(Method::GET, path, Bytes::new(), &resource)
+            .await?;
 
         let mut buffer = Vec::new();
         while buffer.len() < BODY_BYTES_MAX {
@@ -444,7 +450,7 @@ impl GatewayConnection {
         method: Method,
         path: &str,
         body: Bytes,
-        subject: &RequestSubject,
+        resource: &RequestedResource,
     ) -> Result<OpenResponse> {
         let mut response = self.exchange(method, path, body).await?;
         let status = response.status;
@@ -452,13 +458,13 @@ impl GatewayConnection {
             return Ok(response);
         }
         if status == StatusCode::NOT_FOUND {
-            bail!(NotFound(self.explain_not_found(subject)));
+            bail!(NotFound(self.explain_not_found(resource)));
         }
 
         let problem = response.bytes(BODY_BYTES_MAX).await?;
         let detail = received::error_detail(&problem[..]);
         let detail = printable(detail.as_deref().unwrap_or("no details"));
-        // A conflict is about the subject's state, and its status would add nothing.
+        // A conflict is about the resource's state, and its status would add nothing.
         ensure!(status != StatusCode::CONFLICT, detail);
         bail!("the gateway answered {status}: {detail}")
     }
@@ -492,15 +498,15 @@ impl GatewayConnection {
     }
 
     /// Explains a 404, which the gateway also sends to callers without permission.
-    fn explain_not_found(&self, subject: &RequestSubject) -> String {
+    fn explain_not_found(&self, resource: &RequestedResource) -> String {
         let name = &self.name;
-        let missing = format!("{} does not exist at {name}", subject.description);
+        let missing = format!("{} does not exist at {name}", resource.description);
         if self.token.is_none() {
             return format!("{}; or {missing}", self.token_advice());
         }
 
-        let remedy = subject.remedy;
-        let hint = subject.namespace_hint(self.scope());
+        let remedy = resource.remedy;
+        let hint = resource.namespace_hint(self.scope());
         format!("{missing}, or the token does not allow this; {remedy}{hint}")
     }
 }
@@ -602,12 +608,12 @@ mod tests {
             ("pay.bank", None, "served-by=default"),
             ("pay.bank", Some("shop"), "--namespace"),
         ] {
-            let subject = RequestSubject::new("the function", Some(name)).part("a replica");
-            let hint = subject.namespace_hint(scope);
+            let resource = RequestedResource::new("the function", Some(name)).part("a replica");
+            let hint = resource.namespace_hint(scope);
             assert!(hint.ends_with(expected), "{name}: {hint}");
         }
 
-        let unnamed = RequestSubject::new("the status", None);
+        let unnamed = RequestedResource::new("the status", None);
         assert_eq!(unnamed.namespace_hint(None), "");
     }
 }

@@ -28,7 +28,7 @@ use super::plan::{TestPlan, TestWorkload, WorkloadRole};
 use super::symptom::Symptom;
 use super::tunnel::{CallTarget, ClientTunnel};
 use crate::cluster::{AGENTS, resource};
-use crate::connection::{GatewayConnection, NotFound, RequestSubject};
+use crate::connection::{GatewayConnection, NotFound, RequestedResource};
 use crate::output::{note, printable};
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -204,15 +204,15 @@ impl Testbed {
     pub(super) async fn status(&self, workload: &TestWorkload) -> StepResult<FunctionStatus> {
         let name = workload.qualified_name();
         let path = format!("/status-function/{name}");
-        let subject = RequestSubject::new(name, None);
-        self.gateway.get(&path, &subject).await.map_err(no_status)
+        let resource = RequestedResource::new(name, None);
+        self.gateway.get(&path, &resource).await.map_err(no_status)
     }
 
     pub(super) async fn history(&self, workload: &TestWorkload) -> StepResult<FunctionHistory> {
         let name = workload.qualified_name();
         let path = format!("/status-function/{name}/history");
-        let subject = RequestSubject::new(name, None);
-        self.gateway.get(&path, &subject).await.map_err(no_status)
+        let resource = RequestedResource::new(name, None);
+        self.gateway.get(&path, &resource).await.map_err(no_status)
     }
 
     /// Collects as much evidence about a workload as can be read.
@@ -317,7 +317,7 @@ impl Testbed {
         let path = format!("/async-functions/{name}/clients");
         match self
             .gateway
-            .send::<ChangedCount>(Method::DELETE, &path, &RequestSubject::new(&name, None))
+            .send::<ChangedCount>(Method::DELETE, &path, &RequestedResource::new(&name, None))
             .await
         {
             Err(error) if !error.is::<NotFound>() => Err(error.context(format!(

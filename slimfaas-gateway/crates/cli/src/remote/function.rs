@@ -4,7 +4,7 @@ use anyhow::{Result, bail};
 use clap::Args;
 use slimfaas_api::group::GroupOverview;
 
-use crate::connection::{GatewayConnection, NotFound, RequestSubject, encoded};
+use crate::connection::{GatewayConnection, NotFound, RequestedResource, encoded};
 use crate::output::printable;
 
 #[derive(Args)]
@@ -36,9 +36,9 @@ pub(crate) struct LogArguments {
 
 impl FunctionName {
     /// Names the function in an error message.
-    pub(super) fn subject(&self) -> RequestSubject {
+    pub(super) fn resource(&self) -> RequestedResource {
         let name = self.function.as_str();
-        RequestSubject::new(format!("function {name:?}"), Some(name))
+        RequestedResource::new(format!("function {name:?}"), Some(name))
     }
 }
 
@@ -65,13 +65,13 @@ pub(super) async fn print_logs(
         path += &format!("&container={}", encoded(container));
     }
 
-    let subject = name.subject().part("a replica");
-    let result = gateway.copy_to_stdout(&path, &subject).await;
+    let resource = name.resource().part("a replica");
+    let result = gateway.copy_to_stdout(&path, &resource).await;
 
     // The other commands accept a group too.
     let group_path = gateway.path("status-group", &name.function);
     if result.as_ref().is_err_and(anyhow::Error::is::<NotFound>)
-        && let Ok(group) = gateway.get::<GroupOverview>(&group_path, &subject).await
+        && let Ok(group) = gateway.get::<GroupOverview>(&group_path, &resource).await
     {
         let members: Vec<_> = group.members.iter().map(|member| &*member.name).collect();
         bail!(printable(&format!(

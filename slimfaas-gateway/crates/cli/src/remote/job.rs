@@ -7,7 +7,7 @@ use serde::Serialize;
 use slimfaas_api::jobs::{CreatedId, JobStatus, RunRow, RunStatus, ScheduleRow};
 use slimfaas_model::job::{RunRequest, ScheduleRequest};
 
-use crate::connection::{GatewayConnection, RequestSubject, encoded};
+use crate::connection::{GatewayConnection, RequestedResource, encoded};
 use crate::output::{OutputOptions, cell};
 use crate::received::Received;
 
@@ -93,9 +93,10 @@ struct JobItem {
 
 impl JobName {
     /// Names the job in an error message.
-    fn subject(&self) -> RequestSubject {
+    fn resource(&self) -> RequestedResource {
         let name = self.job.as_str();
-        RequestSubject::new(format!("job {name:?}"), Some(name)).with_remedy("see `slimfaas job`")
+        RequestedResource::new(format!("job {name:?}"), Some(name))
+            .with_remedy("see `slimfaas job`")
     }
 }
 
@@ -106,9 +107,9 @@ impl JobItem {
     }
 
     /// Names the run or schedule in an error message.
-    fn subject(&self, collection: JobCollection) -> RequestSubject {
+    fn resource(&self, collection: JobCollection) -> RequestedResource {
         let item = format!("{} {}", collection.noun, self.id);
-        self.name.subject().part(&item)
+        self.name.resource().part(&item)
     }
 }
 
@@ -147,8 +148,8 @@ pub(super) async fn run(
         }
         JobCommand::Logs { run, follow } => {
             let path = format!("{}/logs?follow={follow}", run.path(gateway, RUNS));
-            let subject = run.subject(RUNS).part("the output");
-            gateway.copy_to_stdout(&path, &subject).await
+            let resource = run.resource(RUNS).part("the output");
+            gateway.copy_to_stdout(&path, &resource).await
         }
     }
 }
@@ -169,8 +170,9 @@ struct JobClient<'a> {
 
 impl JobClient<'_> {
     async fn list_jobs(&self) -> Result<()> {
-        let subject = RequestSubject::new("the list of jobs", None);
-        let mut jobs: Vec<Received<JobStatus>> = self.gateway.get("/jobs/status", &subject).await?;
+        let resource = RequestedResource::new("the list of jobs", None);
+        let mut jobs: Vec<Received<JobStatus>> =
+            self.gateway.get("/jobs/status", &resource).await?;
         if let Some(scope) = self.gateway.scope() {
             jobs.retain(|job| job.name.ends_with(&format!(".{scope}")));
         }
@@ -189,7 +191,7 @@ impl JobClient<'_> {
 
     async fn list_runs(&self, name: &JobName) -> Result<()> {
         let path = self.gateway.path(RUNS.route, &name.job);
-        let runs: Vec<Received<RunRow>> = self.gateway.get(&path, &name.subject()).await?;
+        let runs: Vec<Received<RunRow>> = self.gateway.get(&path, &name.resource()).await?;
 
         let titles = ["ID", "STATUS", "NAME", "REASON"];
         self.output.list(&runs, titles, |run| {
@@ -205,7 +207,7 @@ impl JobClient<'_> {
     async fn list_schedules(&self, name: &JobName) -> Result<()> {
         let path = self.gateway.path(SCHEDULES.route, &name.job);
         let schedules: Vec<Received<ScheduleRow>> =
-            self.gateway.get(&path, &name.subject()).await?;
+            self.gateway.get(&path, &name.resource()).await?;
 
         let titles = ["ID", "SCHEDULE", "TIME ZONE", "ARGUMENTS"];
         self.output.list(&schedules, titles, |row| {
@@ -226,16 +228,16 @@ impl JobClient<'_> {
     ) -> Result<()> {
         let path = self.gateway.path(collection.route, &name.job);
         let created: Received<CreatedId> =
-            self.gateway.post(&path, request, &name.subject()).await?;
+            self.gateway.post(&path, request, &name.resource()).await?;
 
         self.output.print(&created, || format!("{}\n", created.id))
     }
 
     async fn delete(&self, collection: JobCollection, item: &JobItem) -> Result<()> {
         let path = item.path(self.gateway, collection);
-        let subject = item.subject(collection);
+        let resource = item.resource(collection);
         self.gateway
-            .send::<()>(Method::DELETE, &path, &subject)
+            .send::<()>(Method::DELETE, &path, &resource)
             .await?;
 
         self.output.print(&(), || "done\n".to_owned())

@@ -12,7 +12,7 @@ use slimfaas_model::net::client::ClientId;
 
 use super::function::FunctionName;
 use super::overview;
-use crate::connection::{GatewayConnection, RequestSubject, encoded};
+use crate::connection::{GatewayConnection, RequestedResource, encoded};
 use crate::output::{OutputOptions, cell, format_bytes, printable, table};
 use crate::received::Received;
 
@@ -117,7 +117,7 @@ pub(super) async fn run(
         QueueCommand::Cancel(request) => {
             let path = client.path(&request.name, &item_path("/elements", &request.id)?);
             client
-                .change(Method::DELETE, &path, &request.subject(), "cancelled")
+                .change(Method::DELETE, &path, &request.resource(), "cancelled")
                 .await
         }
         QueueCommand::Replay(selection) => {
@@ -133,8 +133,8 @@ pub(super) async fn run(
 
 impl RequestArguments {
     /// Names the request in an error message.
-    fn subject(&self) -> RequestSubject {
-        let request = self.name.subject().part(&format!("request {}", self.id));
+    fn resource(&self) -> RequestedResource {
+        let request = self.name.resource().part(&format!("request {}", self.id));
         request.with_remedy("it may have succeeded and left the queue, see the function's log")
     }
 }
@@ -153,13 +153,13 @@ impl QueueClient<'_> {
     async fn show(&self, arguments: &RequestArguments) -> Result<()> {
         let RequestArguments { name, id } = arguments;
         let path = self.path(name, &format!("/elements/{}", encoded(id)));
-        let subject = arguments.subject();
-        let mut request: Received<QueuedRequestStatus> = self.gateway.get(&path, &subject).await?;
+        let resource = arguments.resource();
+        let mut request: Received<QueuedRequestStatus> = self.gateway.get(&path, &resource).await?;
 
         // Only administrators may read the content of a dead letter. Others still see its attempts.
         if request.state == RequestState::Dead {
             let path = self.path(name, &format!("/dead-letters/{}", encoded(id)));
-            if let Ok(dead_letter) = self.gateway.get(&path, &subject).await {
+            if let Ok(dead_letter) = self.gateway.get(&path, &resource).await {
                 request = dead_letter;
             }
         }
@@ -203,7 +203,7 @@ impl QueueClient<'_> {
 
     async fn fetch_clients(&self, name: &FunctionName) -> Result<Vec<Received<QueueClientStatus>>> {
         let path = self.path(name, "/clients");
-        self.gateway.get(&path, &name.subject()).await
+        self.gateway.get(&path, &name.resource()).await
     }
 
     async fn purge(&self, arguments: &PurgeArguments) -> Result<()> {
@@ -237,7 +237,7 @@ impl QueueClient<'_> {
         }
 
         let path = self.path(name, "/queue");
-        let queue: Received<QueueStatus> = self.gateway.get(&path, &name.subject()).await?;
+        let queue: Received<QueueStatus> = self.gateway.get(&path, &name.resource()).await?;
         if !arguments.all {
             return Ok(format!(
                 "{} ready, {} postponed, {} delayed and {}",
@@ -262,7 +262,7 @@ impl QueueClient<'_> {
         let mut dead_letters = Vec::new();
         let mut path = self.path(name, "/dead-letters");
         loop {
-            let mut page: DeadLetterPage<_> = self.gateway.get(&path, &name.subject()).await?;
+            let mut page: DeadLetterPage<_> = self.gateway.get(&path, &name.resource()).await?;
             dead_letters.append(&mut page.dead_letters);
 
             let Some(cursor) = page.next else {
@@ -275,20 +275,30 @@ impl QueueClient<'_> {
     /// Pauses or resumes a queue, and prints `confirmation`.
     async fn switch(&self, name: &FunctionName, rest: &str, confirmation: &str) -> Result<()> {
         let path = self.path(name, rest);
-        self.change(Method::POST, &path, &name.subject(), confirmation)
+        self.change(Method::POST, &path, &name.resource(), confirmation)
             .await
     }
 
     async fn post(&self, name: &FunctionName, rest: &str, confirmation: &str) -> Result<()> {
         let path = self.path(name, rest);
-        self.change(Method::POST, &path, &request_subject(name), confirmation)
-            .await
+        self.change(
+            Method::POST,
+            &path,
+            &function_or_request(name),
+            confirmation,
+        )
+        .await
     }
 
     async fn delete(&self, name: &FunctionName, rest: &str, confirmation: &str) -> Result<()> {
         let path = self.path(name, rest);
-        self.change(Method::DELETE, &path, &request_subject(name), confirmation)
-            .await
+        self.change(
+            Method::DELETE,
+            &path,
+            &function_or_request(name),
+            confirmation,
+        )
+        .await
     }
 
     /// Changes a queue, and prints `confirmation` with the number of affected requests, if any.
@@ -296,11 +306,11 @@ impl QueueClient<'_> {
         &self,
         method: Method,
         path: &str,
-        subject: &RequestSubject,
+        resource: &RequestedResource,
         confirmation: &str,
     ) -> Result<()> {
         let count: Option<Received<ChangedCount>> =
-            self.gateway.send(method, path, subject).await?;
+            self.gateway.send(method, path, resource).await?;
 
         self.output.print(&count, || match &count {
             Some(count) => format!("{confirmation} {}\n", count.changed),
@@ -310,9 +320,9 @@ impl QueueClient<'_> {
 }
 
 /// Names what may be missing if a change of requests gets 404.
-fn request_subject(name: &FunctionName) -> RequestSubject {
+fn function_or_request(name: &FunctionName) -> RequestedResource {
     let name = name.function.as_str();
-    RequestSubject::new(format!("function {name:?} or that request"), Some(name))
+    RequestedResource::new(format!("function {name:?} or that request"), Some(name))
 }
 
 fn describe_all(requests: u64, dead: u64, results: u64, keys: u64) -> String {

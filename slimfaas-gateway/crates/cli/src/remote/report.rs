@@ -15,7 +15,7 @@ use slimfaas_config::duration;
 use slimfaas_model::scaling::group::RunMode;
 
 use crate::connection::{
-    GatewayConnection, GatewayLocation, GatewayOptions, RequestSubject, encoded,
+    GatewayConnection, GatewayLocation, GatewayOptions, RequestedResource, encoded,
 };
 use crate::output::OutputOptions;
 
@@ -121,8 +121,8 @@ async fn fetch(gateway: &GatewayConnection, days: u64) -> Result<SavingsReport> 
     if let Some(namespace) = gateway.scope() {
         path += &format!("&namespace={}", encoded(namespace));
     }
-    let subject = RequestSubject::new("the report", None);
-    gateway.get(&path, &subject).await
+    let resource = RequestedResource::new("the report", None);
+    gateway.get(&path, &resource).await
 }
 
 impl PricedHours {

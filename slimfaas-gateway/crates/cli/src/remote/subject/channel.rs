@@ -12,7 +12,7 @@ use http::Method;
 use serde::de::DeserializeOwned;
 use slimfaas_config::suggest::nearest;
 
-use crate::connection::{GatewayConnection, GatewayLocation, GatewayOptions, RequestSubject};
+use crate::connection::{GatewayConnection, GatewayLocation, GatewayOptions, RequestedResource};
 use crate::remote::overview::fetch_state;
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -108,8 +108,8 @@ impl CommandChannel {
         match self {
             Self::Http(gateway) => {
                 let (method, path) = route(gateway, verb, kind, name);
-                let subject = RequestSubject::new(described(name), Some(name));
-                gateway.send(method, &path, &subject).await
+                let resource = RequestedResource::new(described(name), Some(name));
+                gateway.send(method, &path, &resource).await
             }
             #[cfg(feature = "kubernetes")]
             Self::Namespace(channel) => Ok(serde_json::from_value(

@@ -43,12 +43,12 @@ impl Queue {
         })
     }
 
-    /// The peer with the fewest requests; among equals, the one after the last assigned.
+    /// The peer with the fewest requests; among equals, the next one in round-robin order.
     pub(super) fn peer_for_next(&self) -> Option<PeerRun> {
         let candidates = self.peers.iter().filter(|(_, peer)| !peer.is_draining);
         let (node, peer) = candidates.min_by_key(|&(&node, peer)| {
-            let is_passed_in_round = node <= self.meta.last_assigned;
-            (peer.running, is_passed_in_round, node)
+            let has_had_turn = node <= self.meta.last_assigned;
+            (peer.running, has_had_turn, node)
         })?;
         Some(PeerRun {
             node: *node,

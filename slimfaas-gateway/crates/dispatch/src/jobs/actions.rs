@@ -50,7 +50,7 @@ pub(crate) struct RunsInput<'a> {
     /// Queued runs whose dependencies are not ready.
     pub blocked: &'a BTreeSet<RunId>,
     /// Runs with a request in progress, or in backoff.
-    pub busy: &'a BTreeSet<RunId>,
+    pub busy: &'a BTreeSet<RunName>,
     /// Created runs that have been absent from the orchestrator for a while.
     pub missing: &'a BTreeSet<RunId>,
     /// Queued runs whose job or dependency has not existed for very long.
@@ -65,11 +65,11 @@ pub(crate) fn decide_runs(input: &RunsInput<'_>) -> RunActions {
 
     let surplus = surplus_runs(input);
     for (id, run) in &input.view.runs {
-        if input.busy.contains(id) {
+        let name = RunName::new(*id, &run.job);
+        if input.busy.contains(&name) {
             continue;
         }
 
-        let name = RunName::new(*id, &run.job);
         if surplus.contains(id) {
             actions.requests.push((name, RunAction::Check));
         } else {
@@ -79,7 +79,7 @@ pub(crate) fn decide_runs(input: &RunsInput<'_>) -> RunActions {
 
     for (name, seen) in input.seen {
         let is_active = !seen.is_leaving && !seen.state.is_over();
-        if is_active && !input.view.runs.contains_key(&name.id) && !input.busy.contains(&name.id) {
+        if is_active && !input.view.runs.contains_key(&name.id) && !input.busy.contains(name) {
             actions.reconcile_unknown_run(name.clone(), seen);
         }
     }
@@ -223,7 +223,7 @@ fn start_commands(input: &RunsInput<'_>) -> Vec<JobCommand> {
     let mut commands = Vec::new();
 
     for (id, run) in queued_in_start_order(input.view) {
-        if input.blocked.contains(&id) || input.busy.contains(&id) {
+        if input.blocked.contains(&id) || input.busy.contains(&RunName::new(id, &run.job)) {
             continue;
         }
         let Some(&slots) = input.concurrency.get(&run.job) else {
@@ -579,6 +579,45 @@ mod tests {
             let expected = request(RunAction::Unsuspend);
             assert_eq!(for_seen_runs(CREATED, &shown, false), expected);
         }
+    }
+
+    #[test]
+    fn a_held_copy_in_another_namespace_neither_removes_nor_delays_an_unknown_run() {
+        let copy = RunName::new(id(1), &FunctionId::new("attacker", "report"));
+        let shown = SeenRuns::from([
+            (copy.clone(), held(false)),
+            (name(1), seen(RunState::Running, false)),
+        ]);
+        let input = RunsInput {
+            view: &JobsView::default(),
+            seen: &shown,
+            now_ms: 1000,
+            concurrency: &BTreeMap::new(),
+            blocked: &BTreeSet::new(),
+            busy: &BTreeSet::new(),
+            missing: &BTreeSet::new(),
+            unsatisfiable: &BTreeSet::new(),
+        };
+        let adopt = JobCommand::Adopt {
+            id: id(1),
+            job: job(),
+            queued_ms: 1,
+            started_ms: 2,
+            ttl_ms: 100,
+        };
+
+        let expected = RunActions {
+            requests: vec![(copy.clone(), RunAction::Remove)],
+            ..propose(adopt.clone())
+        };
+        assert_eq!(decide_runs(&input), expected);
+
+        // The tenant can make the removal of its copy fail.
+        let in_backoff = RunsInput {
+            busy: &BTreeSet::from([copy]),
+            ..input
+        };
+        assert_eq!(decide_runs(&in_backoff), propose(adopt));
     }
 
     #[test]

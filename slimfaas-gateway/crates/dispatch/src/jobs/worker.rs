@@ -81,7 +81,7 @@ pub struct JobsWorker {
     /// Dependencies of queued and started runs.
     dependencies: BTreeMap<RunId, Vec<String>>,
     failed_actions: BTreeMap<RunName, FailedAction>,
-    recent_actions: BTreeMap<RunId, RecentAction>,
+    recent_actions: BTreeMap<RunName, RecentAction>,
     /// Created runs that the orchestrator does not show.
     missing: GracePeriods<RunId>,
     /// Queued runs whose job or dependency does not exist.
@@ -350,14 +350,14 @@ impl JobsWorker {
     }
 
     /// Returns the runs with a request in progress, or in backoff.
-    fn busy_runs(&self, now: Instant) -> BTreeSet<RunId> {
-        let in_progress = self.pending_actions.values().map(|(name, _)| name.id);
+    fn busy_runs(&self, now: Instant) -> BTreeSet<RunName> {
+        let in_progress = self.pending_actions.values().map(|(name, _)| name);
         let in_backoff = self
             .failed_actions
             .iter()
             .filter(|(_, failed)| failed.retry_at > now)
-            .map(|(name, _)| name.id);
-        in_progress.chain(in_backoff).collect()
+            .map(|(name, _)| name);
+        in_progress.chain(in_backoff).cloned().collect()
     }
 
     fn concurrency_limits(&self, view: &JobsView) -> BTreeMap<FunctionId, u32> {
@@ -515,7 +515,7 @@ impl JobsWorker {
     ) {
         let was_just_sent = self
             .recent_actions
-            .get(&name.id)
+            .get(&name)
             .is_some_and(|recent| recent.action == action);
         if was_just_sent || self.requests.len() >= REQUESTS_MAX {
             return;
@@ -550,7 +550,7 @@ impl JobsWorker {
                 self.failed_actions.remove(&name);
                 let repeat_at = clock::now() + EFFECT_TIMEOUT;
                 self.recent_actions
-                    .insert(name.id, RecentAction { action, repeat_at });
+                    .insert(name, RecentAction { action, repeat_at });
             }
             Ok((_, Err(RetryLater))) => self.back_off(name),
             Err(error) => {

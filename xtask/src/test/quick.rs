@@ -21,7 +21,7 @@ const UNIT_TESTS: [&str; 2] = ["--lib", "--bins"];
 /// Skips the CPU-bound unit tests, which nextest's profile `presubmit` runs. Shorter tests cover the
 /// same code in this tier.
 const LEFT_TO_PRESUBMIT: [&str; 2] = [
-    "--skip=tests::power::nothing_acknowledged_is_lost_at_any_sync_of_a_thread",
+    "--skip=tests::power::nothing_acknowledged_is_lost_at_any_sync",
     "--skip=observed::authority::tests::a_tenant_",
 ];
 

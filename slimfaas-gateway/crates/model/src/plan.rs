@@ -89,6 +89,7 @@ impl FunctionPlan {
     pub fn only_limits_ability(&self, conflict: &Conflict) -> bool {
         match conflict {
             Conflict::HostPort
+            | Conflict::HostNetwork
             | Conflict::NetworkPolicy(_)
             | Conflict::WakingNeedsAgents
             | Conflict::GroupNeedsServices

@@ -443,6 +443,56 @@ fn a_pod_on_the_host_network_is_never_frozen() {
 }
 
 #[test]
+fn a_pod_on_the_host_network_needs_consent_to_sleep_behind_its_service() {
+    use ScaleToZero::{AfterSwitch, AtOnce, WhenForced};
+
+    let consent = json!({"SlimFaas/SafeToStop": "true"});
+    let minimum = json!({"SlimFaas/ReplicasMin": "1"});
+
+    for (features, annotations, expected) in [
+        (&[WakeOnService][..], json!({}), WhenForced),
+        (&[Group], json!({}), WhenForced),
+        (&[Group], consent, AfterSwitch),
+        (&[Group], minimum, AfterSwitch),
+        (&[ProxiedService], json!({}), AtOnce),
+        (&[], json!({}), AtOnce),
+    ] {
+        let mut manifests = Manifests::with(features);
+        let template = &mut manifests.workload["spec"]["template"];
+        template["spec"]["hostNetwork"] = json!(true);
+        json_patch::merge(&mut template["metadata"]["annotations"], &annotations);
+
+        let plan = &manifests.function(AgentSupport::Available).plan;
+
+        let stays_up = expected == WhenForced;
+        let conflict = stays_up.then_some(Conflict::HostNetwork);
+        let case = format!("{features:?} {annotations}");
+        assert_eq!(plan.sleep.scale_to_zero, expected, "{case}");
+        assert_eq!(plan.conflicts, conflict.as_slice(), "{case}");
+        assert_eq!(
+            plan.sleep.keeps_group_up,
+            stays_up && features.contains(&Group),
+            "{case}"
+        );
+    }
+}
+
+#[test]
+fn the_host_network_hides_no_harm_of_a_stop() {
+    let mut manifests = Manifests::with(&[Group, StatefulSet]);
+    manifests.workload["spec"]["replicas"] = json!(3);
+    manifests.workload["spec"]["template"]["spec"]["hostNetwork"] = json!(true);
+
+    let plan = &manifests.function(AgentSupport::Available).plan;
+
+    assert_eq!(plan.sleep.scale_to_zero, ScaleToZero::Harmful);
+    assert_eq!(
+        plan.conflicts,
+        [Conflict::MayBeCluster, Conflict::HostNetwork]
+    );
+}
+
+#[test]
 fn a_probe_that_calls_its_own_pod_is_named() {
     let wget = json!({"exec": {"command": ["wget", "http://127.0.0.1:80/health"]}});
     let rare = json!({"exec": wget["exec"], "periodSeconds": 300});

@@ -287,6 +287,7 @@ impl<'a> SimulatedGateway<'a> {
                 | Conflict::OversizedObject(_)
                 | Conflict::MayBeCluster
                 | Conflict::ExclusiveClaim
+                | Conflict::HostNetwork
                 | Conflict::ProbeCallsPod(_)
                 | Conflict::NoPort { .. }
                 | Conflict::DrainWouldOverlap(_) => Finding::warning(object, conflict.to_problem()),

@@ -371,7 +371,8 @@ pub(super) const ANNOTATIONS: &[Annotation] = &[
         allowed: "`true`, `false`",
         default: "`false`",
         doc: "The workload may be stopped although it has [data outside of a claim, clustered \
-              pods, or a claim that two pods could write](../guides/groups.md#data). On the \
+              pods, a claim that two pods could write, or \
+              `hostNetwork`](../guides/groups.md#data). On the \
               workload itself, it also lets a \
               [webhook](../guides/groups.md#webhooks-and-apiservices) stop. \
               An invalid value counts as `false`.",

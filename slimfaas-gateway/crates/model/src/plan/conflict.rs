@@ -57,6 +57,13 @@ pub enum Conflict {
     /// A port of the node leads only to a running pod.
     #[error("the clients of its hostPort could not wake it; use a Service instead")]
     HostPort,
+    /// Agents cannot tell all sockets of a pod on the node's network from those of other programs.
+    #[error(
+        "with hostNetwork, agents can miss an open session, which an idle stop would cut; remove \
+         hostNetwork, or accept the risk with SlimFaas/SafeToStop: \"true\"; see \
+         docs/guides/groups.md#pods-with-hostnetwork"
+    )]
+    HostNetwork,
     /// A NetworkPolicy makes a Service ineligible.
     #[error(transparent)]
     NetworkPolicy(PolicyConflict),
@@ -225,6 +232,7 @@ impl Conflict {
             Self::LosesData(..)
             | Self::MayBeCluster
             | Self::ExclusiveClaim
+            | Self::HostNetwork
             | Self::CalledByApiServer(_)
             | Self::BehindApiExtension(_) => SAFE_TO_STOP,
             Self::Operated(_) | Self::OversizedObject(_) => "SlimFaas/Group",
@@ -272,6 +280,7 @@ impl Conflict {
             | Self::NoService
             | Self::NoEligibleService { .. }
             | Self::HostPort
+            | Self::HostNetwork
             | Self::WakingNeedsAgents
             | Self::GroupUnreachable
             | Self::GroupNeedsServices

@@ -70,7 +70,8 @@ pub enum ScaleToZero {
     AwaitsAgents,
     /// Not until a Service selects the pods. A function that is at zero stays there.
     AwaitsService,
-    /// Some of its clients could not wake the function, so only a schedule or a person stops it.
+    /// Some of its clients could not wake the function, or agents could miss them. Only a schedule
+    /// or a person stops it.
     WhenForced,
     /// Removing any replica would do harm, such as a loss of data. A conflict names it.
     Harmful,
@@ -121,6 +122,13 @@ pub(super) fn resolve(
         conflicts.push(Conflict::DrainWouldBreakOrder(seconds));
         scale_to_zero = ScaleToZero::Harmful;
     }
+    // This comes last, so that a summary first names any harm that the same consent accepts.
+    if !has_minimum && may_hide_session(input.spec, workload) {
+        conflicts.push(Conflict::HostNetwork);
+        if scale_to_zero != ScaleToZero::Harmful {
+            scale_to_zero = ScaleToZero::WhenForced;
+        }
+    }
 
     let is_behind_mesh = input.replica_mesh.is_some() || traffic.has_subsets();
     let is_unwakeable = scale_to_zero == ScaleToZero::WhenForced && !has_minimum;
@@ -141,6 +149,12 @@ pub(super) fn resolve(
 fn always_has_minimum(spec: &FunctionSpec) -> bool {
     let mut entries = spec.schedule.iter().flat_map(|schedule| &schedule.entries);
     spec.replicas_min > 0 && entries.all(|entry| entry.overrides.replicas_min != Some(0))
+}
+
+/// Returns whether an idle stop could cut a session that agents miss, without the owner's consent.
+/// Plain functions get their calls from the gateways, which count them.
+fn may_hide_session(spec: &FunctionSpec, workload: WorkloadTraits<'_>) -> bool {
+    spec.wakes_on_service && workload.pod.uses_host_network && !spec.is_safe_to_stop
 }
 
 fn harm_of_stopping(input: &PlanInput<'_>, workload: WorkloadTraits<'_>) -> Option<Conflict> {

@@ -59,9 +59,9 @@ pub enum Conflict {
     HostPort,
     /// Agents cannot tell all sockets of a pod on the node's network from those of other programs.
     #[error(
-        "with hostNetwork, agents can miss an open session, which an idle stop would cut; remove \
-         hostNetwork, or accept the risk with SlimFaas/SafeToStop: \"true\"; see \
-         docs/guides/groups.md#pods-with-hostnetwork"
+        "with hostNetwork, an idle stop could cut a session that agents miss, and the clients of \
+         the node's address could not wake it; remove hostNetwork, or accept the risks with \
+         SlimFaas/SafeToStop: \"true\"; see docs/guides/groups.md#pods-with-hostnetwork"
     )]
     HostNetwork,
     /// A NetworkPolicy makes a Service ineligible.

@@ -152,7 +152,7 @@ fn always_has_minimum(spec: &FunctionSpec) -> bool {
 }
 
 /// Returns whether an idle stop could cut a session that agents miss, without the owner's consent.
-/// Plain functions get their calls from the gateways, which count them.
+/// Plain functions are written to be stopped, and the gateways count the calls that they forward.
 fn may_hide_session(spec: &FunctionSpec, workload: WorkloadTraits<'_>) -> bool {
     spec.wakes_on_service && workload.pod.uses_host_network && !spec.is_safe_to_stop
 }

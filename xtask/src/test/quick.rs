@@ -20,8 +20,9 @@ const UNIT_TESTS: [&str; 2] = ["--lib", "--bins"];
 
 /// Skips the CPU-bound unit tests, which nextest's profile `presubmit` runs. Shorter tests cover the
 /// same code in this tier.
-const LEFT_TO_PRESUBMIT: [&str; 2] = [
+const LEFT_TO_PRESUBMIT: [&str; 3] = [
     "--skip=tests::power::nothing_acknowledged_is_lost_at_any_sync",
+    "--skip=timeouts::a_crashed_leader_is_replaced_with_disks_of_any_speed",
     "--skip=observed::authority::tests::a_tenant_",
 ];
 

@@ -22,12 +22,13 @@ pub(super) fn short() -> Result<()> {
     // Every fourth seed has keyed, ordered and delayed calls.
     simulate(CLUSTERS, 4..=5)?;
     simulate_promise(1..=50)?;
-    simulate(GROUPS, 1..=20)
+    simulate(GROUPS, 1..=10)
 }
 
 /// Runs the seeds that the presubmit adds. [`BINARIES`] must have been built.
 pub(super) fn presubmit() -> Result<()> {
-    simulate(CLUSTERS, 1..=3)
+    simulate(CLUSTERS, 1..=3)?;
+    simulate(GROUPS, 11..=20)
 }
 
 /// Runs the seeds that `--all` adds, and the tests that search for planted bugs.

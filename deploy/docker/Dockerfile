@@ -13,7 +13,7 @@
 #
 # Releases add `--build-arg PROFILE=dist` for full link-time optimization, which takes much longer.
 
-FROM --platform=$BUILDPLATFORM rust:1.95.0-slim-bookworm AS toolchain
+FROM --platform=$BUILDPLATFORM rust:1.100.1-slim-bookworm AS toolchain
 # The cache mount at /cache keeps downloaded and compiled dependencies between builds.
 ENV CARGO_HOME=/cache/cargo CARGO_TARGET_DIR=/cache/target
 # Replaces the flags of .cargo/config.toml, which only tests need.
@@ -56,12 +56,8 @@ RUN --mount=type=cache,id=slimfaas,target=/cache,sharing=locked \
     && cd /cache/target/$cpu-unknown-linux-gnu/$PROFILE \
     && cp slimfaas slimfaas-agent slimfaas-kafka /out
 
-# The eBPF programs are the same for both architectures. They need Debian's Rust compiler, and its version of LLVM.
+# The eBPF programs are the same for both architectures.
 FROM --platform=$BUILDPLATFORM toolchain AS programs
-RUN apt-get update \
-    && apt-get install --yes --no-install-recommends g++ libstd-rust-web-dev-bpf libzstd-dev rustc-web zlib1g-dev \
-    && llvm=$(/usr/bin/rustc --version --verbose | sed --quiet 's/^LLVM version: \([0-9]*\).*/\1/p') \
-    && apt-get install --yes --no-install-recommends libpolly-$llvm-dev llvm-$llvm-dev
 ENV SLIMFAAS_TOOLS=/cache/tools
 
 COPY . .

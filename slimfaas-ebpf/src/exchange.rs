@@ -387,7 +387,7 @@ fn find_line_feed(word: u64) -> Option<u32> {
     }
 
     // eBPF cannot count trailing zeroes. This multiplication shifts the index into the top byte.
-    let first = (marks & marks.wrapping_neg()) >> 7;
+    let first = marks.isolate_lowest_one() >> 7;
     Some((first.wrapping_mul(0x0001_0203_0405_0607) >> 56) as u32)
 }
 

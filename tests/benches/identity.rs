@@ -5,7 +5,6 @@
     clippy::disallowed_methods,
     reason = "black-box tests use the environment, the clock and sockets directly"
 )]
-#![expect(clippy::print_stdout, reason = "a benchmark prints its results")]
 #![expect(dead_code, reason = "the kernel suite uses more of the shared modules")]
 
 #[path = "../tests/kernel/actor.rs"]

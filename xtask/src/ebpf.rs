@@ -11,10 +11,10 @@ use anyhow::{Context, Result};
 use clap::Args;
 
 use self::toolchain::Toolchain;
-use crate::cargo::{cargo, repository, run_package, target_dir};
+use crate::cargo::{run_package, target_dir};
 use crate::packages::{self, run};
-use crate::terminal::{line, progress};
-use crate::tools::{self, ToolSet};
+use crate::terminal::line;
+use crate::tools::ToolSet;
 
 /// The object's name, in the target directory and beside the agent in its image.
 pub const OBJECT: &str = "slimfaas-programs.o";
@@ -48,31 +48,23 @@ pub fn build_and_verify(options: &EbpfOptions) -> Result<()> {
     run(&mut agent).context("this machine's kernel rejects the programs")
 }
 
-/// Installs the compiler and the linker for eBPF programs, and for [`ToolSet::All`] the kernels of
-/// the emulator, as root on Debian. Elsewhere the tests that need them report what is missing.
+/// Installs the tools that build eBPF programs. For [`ToolSet::All`], root on Debian also gets the
+/// kernels of the emulator; elsewhere the tests that need them report what is missing.
 pub fn install_toolchain(set: ToolSet) -> Result<()> {
-    if !rustix::process::geteuid().is_root() || packages::find("apt-get").is_none() {
-        return Ok(());
-    }
+    Toolchain::install()?;
 
-    packages::install("eBPF programs", || match Toolchain::find() {
-        Ok(_) => Vec::new(),
-        Err(_) => toolchain::DEBIAN_PACKAGES.to_vec(),
-    })?;
-    install_linker(Toolchain::find()?.llvm)?;
-
-    if set == ToolSet::All {
+    let can_use_apt = rustix::process::geteuid().is_root() && packages::find("apt-get").is_some();
+    if set == ToolSet::All && can_use_apt {
         packages::install("other kernels", || packages::missing(kernels::BINARIES))?;
         kernels::install()?;
     }
     Ok(())
 }
 
-/// Builds the object and returns its path. Without a toolchain, the error lists what to install.
+/// Builds the object and returns its path. Installs the tools first if they are missing.
 pub fn build() -> Result<PathBuf> {
-    let toolchain = Toolchain::find()?;
-    line(&format!("building eBPF programs with {toolchain}"));
-    let linker = install_linker(toolchain.llvm)?;
+    let toolchain = Toolchain::install()?;
+    line("building eBPF programs");
 
     let build_dir = target_dir().join("kernel-programs");
     let rustflags = [
@@ -85,17 +77,15 @@ pub fn build() -> Result<PathBuf> {
         // Otherwise structures are zeroed and moved by functions that loop over their bytes.
         "-Clink-arg=--disable-expand-memcpy-in-order",
     ];
-    let mut command = toolchain.cargo();
+    let mut command = toolchain.cargo_build();
     command
-        .args(["build", "--profile", "kernel", "--target", TARGET])
+        .args(["--profile", "kernel", "--target", TARGET])
         .args(["--package", "slimfaas-ebpf", "--features", "programs"])
         .args(["--bin", "slimfaas-programs"])
         .arg("--target-dir")
         .arg(&build_dir)
         // Cargo splits this variable at the ASCII unit separator.
-        .env("CARGO_ENCODED_RUSTFLAGS", rustflags.join("\x1f"))
-        .env("CARGO_TARGET_BPFEL_UNKNOWN_NONE_LINKER", &linker)
-        .current_dir(repository());
+        .env("CARGO_ENCODED_RUSTFLAGS", rustflags.join("\x1f"));
     run(&mut command)?;
 
     let unstripped_object = build_dir.join(TARGET).join("kernel/slimfaas-programs");
@@ -107,49 +97,9 @@ pub fn build() -> Result<PathBuf> {
 /// Strips debug information, which is ten times the size of the rest. BTF is kept.
 fn strip(toolchain: &Toolchain, built: &Path, object: &Path) -> Result<()> {
     let partial = object.with_extension("partial");
-    match toolchain.strip() {
-        Some(binary) => run(Command::new(binary)
-            .args(["--strip-debug", "-o"])
-            .arg(&partial)
-            .arg(built))?,
-        None => {
-            progress("llvm-strip not found: the object keeps its debug information");
-            fs::copy(built, &partial)?;
-        }
-    }
+    run(Command::new(&toolchain.objcopy)
+        .arg("--strip-debug")
+        .arg(built)
+        .arg(&partial))?;
     fs::rename(&partial, object).with_context(|| format!("cannot write {}", object.display()))
-}
-
-/// Installs bpf-linker if it is missing, and returns its path. `llvm` is the major version of the
-/// compiler's LLVM, which the linker must share to read the compiler's output.
-fn install_linker(llvm: u32) -> Result<PathBuf> {
-    const VERSION: &str = "0.13.0";
-    let root = tools::dir()?.join(format!("bpf-linker-{VERSION}-llvm-{llvm}"));
-    let linker = root.join("bin/bpf-linker");
-    if linker.is_file() {
-        return Ok(linker);
-    }
-
-    progress(&format!(
-        "installing bpf-linker {VERSION} for LLVM {llvm}; takes about a minute"
-    ));
-    let build_dir = root.join("build");
-    let mut command = cargo(&["install", "bpf-linker", "--locked", "--version", VERSION]);
-    // A debug build is enough: the linker spends its time in LLVM, which is prebuilt.
-    command
-        .args(["--debug", "--no-default-features"])
-        .arg(format!("--features=llvm-{llvm}"))
-        .arg("--root")
-        .arg(&root)
-        .env("LLVM_PREFIX", toolchain::llvm_prefix(llvm))
-        .env("CARGO_TARGET_DIR", &build_dir);
-    run(&mut command).with_context(|| {
-        format!(
-            "cannot build bpf-linker: it needs LLVM {llvm} with its headers (Debian: \
-             llvm-{llvm}-dev libpolly-{llvm}-dev libzstd-dev zlib1g-dev)"
-        )
-    })?;
-
-    fs::remove_dir_all(build_dir).context("cannot remove the linker's build directory")?;
-    Ok(linker)
 }

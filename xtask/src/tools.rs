@@ -97,7 +97,6 @@ const NOT_IN_PRESUBMIT: &[&str] = &[
     "argocd",
     "axe.js",
     "chromium",
-    "cross-rustc",
     "docker-compose",
     "dockerd",
     "fileserver",
@@ -412,7 +411,7 @@ fn install_python(binary: &Path, sources: &Path, name: &str) -> Result<()> {
     )?;
     let python = python.trim();
     let packages = pip_install(Path::new(python), sources, name)
-        .context("the web applications need Python 3.11 or later with pip")?;
+        .context("the web applications need Python 3.15 with pip")?;
 
     let script = format!(
         "#!/bin/sh\nexport PYTHONPATH='{}'${{PYTHONPATH:+:$PYTHONPATH}}\nexec '{python}' -B \"$@\"\n",

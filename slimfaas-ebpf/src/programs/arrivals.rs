@@ -14,8 +14,8 @@ const PASS: i32 = 1;
 
 #[cgroup_skb(ingress)]
 pub(crate) fn count_arrivals(context: SkBuffContext) -> i32 {
-    let packet = context.skb.skb;
-    let pod = guard::find_pod(packet, |cgroup| maps::ARRIVALS.get_ptr(cgroup).is_some());
+    let packet = guard::packet(&context);
+    let pod = guard::find_pod(packet, |cgroup| maps::ARRIVALS.get_ptr(&cgroup).is_some());
     if pod != guard::NO_POD
         && let Some(arrival) = classify(packet, pod)
     {
@@ -55,8 +55,8 @@ fn classify(packet: *mut __sk_buff, pod: u64) -> Option<Arrival> {
         let arrival = policy::arrival_of_connection(&sender, port);
         // Losing an entry makes a visit count as data, or the other way round; both thaw the pod.
         let _ = match arrival {
-            Arrival::Visit => maps::VISITS.insert(visit, 1_u8, 0),
-            _ => maps::VISITS.remove(visit),
+            Arrival::Visit => maps::VISITS.insert(&visit, &1_u8, 0),
+            _ => maps::VISITS.remove(&visit),
         };
         return Some(arrival);
     }
@@ -64,7 +64,7 @@ fn classify(packet: *mut __sk_buff, pod: u64) -> Option<Arrival> {
     if !segment.has_data(unsafe { (*packet).len }) {
         return None;
     }
-    if maps::VISITS.get_ptr(visit).is_some() {
+    if maps::VISITS.get_ptr(&visit).is_some() {
         return Some(Arrival::Visit);
     }
     // Data without a connection, which any client can send. A handshake began with a SYN, which has
@@ -77,7 +77,7 @@ fn classify(packet: *mut __sk_buff, pod: u64) -> Option<Arrival> {
     // SAFETY: called only if the socket is not null, and the kernel allows this field to be read.
     let port = || maps::port(pod, unsafe { (*socket).src_port } as u16);
     if !socket.is_null() && (port().has(PortFlags::NO_CALLS) || connections::is_scrape(socket)) {
-        let _ = maps::VISITS.insert(visit, 1_u8, 0);
+        let _ = maps::VISITS.insert(&visit, &1_u8, 0);
         return Some(Arrival::Visit);
     }
     Some(Arrival::Data)
@@ -85,7 +85,7 @@ fn classify(packet: *mut __sk_buff, pod: u64) -> Option<Arrival> {
 
 #[inline(always)]
 fn count(pod: u64, arrival: Arrival) {
-    let Some(arrivals) = maps::ARRIVALS.get_ptr_mut(pod) else {
+    let Some(arrivals) = maps::ARRIVALS.get_ptr_mut(&pod) else {
         return;
     };
     // SAFETY: the value belongs to this CPU.
@@ -100,7 +100,7 @@ fn count(pod: u64, arrival: Arrival) {
 
 #[inline(always)]
 fn report(cgroup: u64) {
-    let Some(frozen) = maps::FROZEN.get_ptr_mut(cgroup) else {
+    let Some(frozen) = maps::FROZEN.get_ptr_mut(&cgroup) else {
         return;
     };
     // SAFETY: map elements stay writable while the program runs. Two CPUs may both report the pod.
@@ -111,5 +111,5 @@ fn report(cgroup: u64) {
         *frozen = 0;
     }
     // Fails if the buffer is full; the agent also reads the counters.
-    let _ = maps::THAWS.output(cgroup, 0);
+    let _ = maps::THAWS.output(&cgroup, 0);
 }

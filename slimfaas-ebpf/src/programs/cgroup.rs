@@ -57,7 +57,7 @@ fn innermost(levels: u32) -> Option<(Identity, u32)> {
             continue;
         }
         // SAFETY: a word of four bytes that is read once.
-        if let Some(identity) = unsafe { CGROUPS.get(cgroup) } {
+        if let Some(identity) = unsafe { CGROUPS.get(&cgroup) } {
             return Some((*identity, 1 << level));
         }
     }

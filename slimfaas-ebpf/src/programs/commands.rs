@@ -33,21 +33,21 @@ impl ProcessMap {
 
     #[inline(always)]
     fn count(self, pod: u64) -> Option<*mut u64> {
-        let counts = maps::COMMAND_COUNTS.get_ptr_mut(pod)?;
+        let counts = maps::COMMAND_COUNTS.get_ptr_mut(&pod)?;
         Some(counts.cast::<u64>().wrapping_add(self as usize))
     }
 
     #[inline(always)]
     fn get(self, process: u32) -> Option<ExecCommand> {
         // SAFETY: entries are never changed, and this one is copied at once.
-        unsafe { self.entries().get(process) }.copied()
+        unsafe { self.entries().get(&process) }.copied()
     }
 
     #[inline(always)]
     fn insert(self, process: u32, command: ExecCommand) {
         let if_absent = BPF_NOEXIST.into();
         if self.count(command.pod).is_none() {
-            let _ = maps::COMMAND_COUNTS.insert(command.pod, [0_u64; 2], if_absent);
+            let _ = maps::COMMAND_COUNTS.insert(&command.pod, &[0_u64; 2], if_absent);
         }
         let Some(count) = self.count(command.pod) else {
             return;
@@ -55,7 +55,7 @@ impl ProcessMap {
 
         // SAFETY: `count` points into a map's value. It can be negative after an eviction.
         let has_room = unsafe { *count }.cast_signed() < i64::from(COMMANDS_PER_POD);
-        if has_room && self.entries().insert(process, command, if_absent).is_ok() {
+        if has_room && self.entries().insert(&process, &command, if_absent).is_ok() {
             // SAFETY: as above.
             unsafe { add(count, 1) };
         }
@@ -64,7 +64,7 @@ impl ProcessMap {
     #[inline(always)]
     fn remove(self, process: u32) {
         if let Some(command) = self.get(process)
-            && self.entries().remove(process).is_ok()
+            && self.entries().remove(&process).is_ok()
             && let Some(count) = self.count(command.pod)
         {
             // SAFETY: `count` points into a map's value.

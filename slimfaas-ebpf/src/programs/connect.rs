@@ -107,7 +107,7 @@ fn redirect(
     // The 32-bit field holds a 16-bit port in network byte order.
     let port = u16::from_be(port_field as u16).into();
     // SAFETY: the agent replaces the whole element.
-    let rule = unsafe { maps::REDIRECTS.get(Destination { address, port }) }?;
+    let rule = unsafe { maps::REDIRECTS.get(&Destination { address, port }) }?;
 
     let now = maps::now();
     let caller_entry = maps::known(TagCheck::Valid(caller));
@@ -122,7 +122,7 @@ fn redirect(
     }
 
     // SAFETY: the agent replaces the whole element.
-    let group = unsafe { maps::MEMBERS.get(caller) };
+    let group = unsafe { maps::MEMBERS.get(&caller) };
     let to = policy::redirect_target(rule, group);
 
     let new_port = (to.port as u16).to_be();

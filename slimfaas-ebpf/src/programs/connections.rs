@@ -20,7 +20,7 @@ use super::{maps, samples};
 /// Marks a listener of a counted pod, and returns whether the pod is counted.
 #[inline(always)]
 pub(super) fn mark_listener(listener: *mut bpf_sock, pod: u64) -> bool {
-    if maps::CONNECTIONS.get_ptr(pod).is_none() {
+    if maps::CONNECTIONS.get_ptr(&pod).is_none() {
         return false;
     }
 
@@ -39,7 +39,7 @@ pub(super) fn mark_listener(listener: *mut bpf_sock, pod: u64) -> bool {
 #[inline(always)]
 pub(super) fn begin_handshake(connection: &ConnectionKey, sender: &SynSender<'_>, port: PortFlags) {
     let pod = connection.pod;
-    let (Some(_), Some(guard)) = (maps::CONNECTIONS.get_ptr(pod), maps::guard(pod)) else {
+    let (Some(_), Some(guard)) = (maps::CONNECTIONS.get_ptr(&pod), maps::guard(pod)) else {
         return;
     };
 
@@ -51,7 +51,7 @@ pub(super) fn begin_handshake(connection: &ConnectionKey, sender: &SynSender<'_>
         ..CountedSocket::default()
     };
     // If the entry is lost, the connection counts as direct.
-    let _ = maps::HANDSHAKES.insert(connection, state, 0);
+    let _ = maps::HANDSHAKES.insert(connection, &state, 0);
 }
 
 /// Counts an accepted connection. Returns whether [`closed`] must be called for it.
@@ -75,7 +75,8 @@ pub(super) fn opened(
     let pod = state.origin.pod;
     // The guard has recorded the caller when it saw the SYN.
     // SAFETY: the value is read once.
-    if let Some(handshake) = unsafe { maps::HANDSHAKES.get(ConnectionKey { pod, source, ports }) } {
+    if let Some(handshake) = unsafe { maps::HANDSHAKES.get(&ConnectionKey { pod, source, ports }) }
+    {
         *state = *handshake;
     }
     state.source = source;
@@ -204,9 +205,12 @@ pub(super) fn update_use(state: &mut CountedSocket) {
 #[inline(always)]
 fn caller_counts(state: &CountedSocket) -> Option<*mut CallerConnections> {
     if state.origin.caller == Identity::NONE {
-        maps::SOURCES.get_ptr_mut(ConnectionKey::without_ports(state.origin.pod, state.source))
+        maps::SOURCES.get_ptr_mut(&ConnectionKey::without_ports(
+            state.origin.pod,
+            state.source,
+        ))
     } else {
-        maps::CALLER_COUNTS.get_ptr_mut(state.origin)
+        maps::CALLER_COUNTS.get_ptr_mut(&state.origin)
     }
 }
 
@@ -216,9 +220,9 @@ fn add_caller(state: &CountedSocket) {
     // Fails if another CPU has just added the entry, or the map is full.
     let _ = if state.origin.caller == Identity::NONE {
         let key = ConnectionKey::without_ports(state.origin.pod, state.source);
-        maps::SOURCES.insert(key, counts, BPF_NOEXIST.into())
+        maps::SOURCES.insert(&key, &counts, BPF_NOEXIST.into())
     } else {
-        maps::CALLER_COUNTS.insert(state.origin, counts, BPF_NOEXIST.into())
+        maps::CALLER_COUNTS.insert(&state.origin, &counts, BPF_NOEXIST.into())
     };
 }
 
@@ -239,7 +243,7 @@ pub(super) fn is_scrape(socket: *mut bpf_sock) -> bool {
 
 #[inline(always)]
 fn count(state: &CountedSocket, change: i64) {
-    let Some(counts) = maps::CONNECTIONS.get_ptr_mut(state.origin.pod) else {
+    let Some(counts) = maps::CONNECTIONS.get_ptr_mut(&state.origin.pod) else {
         return;
     };
 

@@ -35,7 +35,7 @@ const POST_BYTES: u32 = 128;
 
 #[cgroup_skb(ingress)]
 pub(crate) fn track_requests(context: SkBuffContext) -> i32 {
-    let packet = context.skb.skb;
+    let packet = guard::packet(&context);
     if let Some((state, data)) = examine_incoming(packet) {
         receive(state, packet, data);
     }
@@ -44,7 +44,7 @@ pub(crate) fn track_requests(context: SkBuffContext) -> i32 {
 
 #[cgroup_skb(egress)]
 pub(crate) fn track_responses(context: SkBuffContext) -> i32 {
-    let packet = context.skb.skb;
+    let packet = guard::packet(&context);
     if let Some((state, data)) = examine_outgoing(packet) {
         send(state, packet, data);
     }
@@ -93,7 +93,7 @@ fn handshake_data(
         ports: data.ports.into(),
     };
     // SAFETY: map elements stay writable while the program runs.
-    let state = unsafe { &mut *maps::HANDSHAKES.get_ptr_mut(key)? };
+    let state = unsafe { &mut *maps::HANDSHAKES.get_ptr_mut(&key)? };
     is_followed(state).then_some((state, data))
 }
 
@@ -276,8 +276,9 @@ fn adopt(state: &mut CountedSocket, packet: *mut __sk_buff, socket: *mut bpf_soc
         return;
     }
 
-    state.origin.pod =
-        guard::find_pod(packet, |cgroup| maps::CONNECTIONS.get_ptr(cgroup).is_some());
+    state.origin.pod = guard::find_pod(packet, |cgroup| {
+        maps::CONNECTIONS.get_ptr(&cgroup).is_some()
+    });
     state.source = remote;
     connections::begin_counting(state, SocketRole::ADOPTED);
 }

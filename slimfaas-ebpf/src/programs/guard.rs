@@ -4,6 +4,7 @@
 
 use core::ptr;
 
+use aya_ebpf::EbpfContext as _;
 use aya_ebpf::bindings::{__sk_buff, bpf_sock};
 use aya_ebpf::helpers::generated::{bpf_skb_ancestor_cgroup_id, bpf_skb_load_bytes};
 use aya_ebpf::macros::cgroup_skb;
@@ -31,12 +32,17 @@ pub(super) const NO_POD: u64 = 0;
 #[cgroup_skb(ingress)]
 pub(crate) fn guard_ingress(context: SkBuffContext) -> i32 {
     // SAFETY: the kernel gives the context, and allows this field to be read.
-    let socket = unsafe { (*context.skb.skb).__bindgen_anon_2.sk };
+    let socket = unsafe { (*packet(&context)).__bindgen_anon_2.sk };
     if is_listening(socket) {
         guard_listener(&context, socket)
     } else {
         PASS
     }
+}
+
+#[inline(always)]
+pub(super) fn packet(context: &SkBuffContext) -> *mut __sk_buff {
+    context.as_ptr().cast()
 }
 
 #[inline(always)]
@@ -47,10 +53,10 @@ pub(super) fn is_listening(socket: *mut bpf_sock) -> bool {
 
 #[inline(always)]
 fn guard_listener(context: &SkBuffContext, socket: *mut bpf_sock) -> i32 {
-    let packet = context.skb.skb;
+    let packet = packet(context);
     // SAFETY: not null, and the kernel allows this field to be read.
     let port = unsafe { (*socket).src_port } as u16;
-    let pod = find_pod(packet, |cgroup| maps::GUARDS.get_ptr(cgroup).is_some());
+    let pod = find_pod(packet, |cgroup| maps::GUARDS.get_ptr(&cgroup).is_some());
     // Looked up for each use: a result that is kept across the tag check multiplies the verifier's
     // work.
     let is_open = || !is_guarded(pod, maps::port(pod, port));
@@ -65,7 +71,7 @@ fn guard_listener(context: &SkBuffContext, socket: *mut bpf_sock) -> i32 {
         // share the secret of the cookies. So only handshakes whose SYN has passed may continue.
         let is_admitted = || {
             connection(packet, pod, segment)
-                .is_some_and(|key| maps::ADMITTED.get_ptr(key).is_some())
+                .is_some_and(|key| maps::ADMITTED.get_ptr(&key).is_some())
         };
         return if is_open() || is_admitted() {
             PASS
@@ -86,7 +92,7 @@ fn guard_listener(context: &SkBuffContext, socket: *mut bpf_sock) -> i32 {
             return DROP;
         }
         // The caller retransmits a SYN that could not be recorded.
-        if maps::ADMITTED.insert(connection, 1_u8, 0).is_err() {
+        if maps::ADMITTED.insert(&connection, &1_u8, 0).is_err() {
             return DROP;
         }
     }
@@ -115,6 +121,7 @@ pub(super) fn sender(packet: *mut __sk_buff, pod: u64, segment: Segment) -> SynS
         entry,
         rules,
         is_translated,
+        // SAFETY: the kernel allows this field to be read.
         is_loopback: unsafe { (*packet).ifindex } == LOOPBACK,
     }
 }
@@ -214,8 +221,8 @@ fn check(packet: *mut __sk_buff, segment: Segment) -> (TagCheck, bool) {
         // SAFETY: the context pointer is valid, and the value of the map has as many bytes.
         let result =
             unsafe { bpf_skb_load_bytes(packet.cast(), at, options.cast(), plainly_some(len)) };
-        // SAFETY: the value belongs to this CPU; nothing else writes it while this runs.
         if result == 0 {
+            // SAFETY: the value belongs to this CPU; nothing else writes it while this runs.
             tag::find(unsafe { &*options }, len as usize, forget)
         } else {
             TagOption::Nothing

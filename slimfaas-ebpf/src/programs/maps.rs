@@ -184,7 +184,7 @@ fn counted_storage(socket: *mut bpf_sock, flags: u64) -> Option<*mut CountedSock
 #[inline(always)]
 pub(crate) fn keys() -> Option<&'static TagKeys> {
     // SAFETY: the agent replaces the whole element, and the map has no other one.
-    unsafe { KEYS.get(0) }
+    unsafe { KEYS.get(&0) }
 }
 
 /// The caller's entry in the map of known workloads.
@@ -192,19 +192,19 @@ pub(crate) fn keys() -> Option<&'static TagKeys> {
 pub(crate) fn known(check: TagCheck) -> Option<&'static IdentityEntry> {
     let identity = policy::identity_to_look_up(check)?;
     // SAFETY: all fields are words of four bytes; the agent replaces the whole element.
-    unsafe { KNOWN.get(identity) }
+    unsafe { KNOWN.get(&identity) }
 }
 
 #[inline(always)]
 pub(crate) fn guard(pod: u64) -> Option<&'static GuardEntry> {
     // SAFETY: all fields are words of four bytes; the agent replaces the whole element.
-    unsafe { GUARDS.get(pod) }
+    unsafe { GUARDS.get(&pod) }
 }
 
 #[inline(always)]
 pub(crate) fn port(pod: u64, port: u16) -> PortFlags {
     // SAFETY: a word of four bytes that is read once.
-    unsafe { PORTS.get(PortKey::new(pod, port)) }
+    unsafe { PORTS.get(&PortKey::new(pod, port)) }
         .copied()
         .unwrap_or_default()
 }
@@ -213,7 +213,7 @@ pub(crate) fn port(pod: u64, port: u16) -> PortFlags {
 pub(crate) fn rules(pod: u64, entry: &IdentityEntry) -> RuleFlags {
     policy::matching_rules(entry, |caller| {
         // SAFETY: a word of four bytes that is read once.
-        unsafe { RULES.get(RuleKey { pod, caller }) }
+        unsafe { RULES.get(&RuleKey { pod, caller }) }
             .copied()
             .unwrap_or_default()
     })
@@ -283,12 +283,12 @@ fn add_one(index: u32) {
 /// Counts a forged tag. Concurrent updates of a new address may lose one.
 #[inline(always)]
 pub(crate) fn count_forger(address: SourceAddress) {
-    if let Some(count) = FORGERS.get_ptr_mut(address) {
+    if let Some(count) = FORGERS.get_ptr_mut(&address) {
         // SAFETY: map elements stay writable while the program runs.
         unsafe { *count += 1 };
     } else {
         // Fails if another CPU was faster or the map is full; losing one is harmless.
-        let _ = FORGERS.insert(address, 1_u64, 0);
+        let _ = FORGERS.insert(&address, &1_u64, 0);
     }
 }
 
@@ -301,7 +301,7 @@ pub(crate) fn count_denial(key: DenialKey, source: SourceAddress) {
         source,
     };
 
-    if let Some(entry) = DENIALS.get_ptr_mut(key) {
+    if let Some(entry) = DENIALS.get_ptr_mut(&key) {
         // SAFETY: map elements stay writable while the program runs.
         unsafe {
             *entry = DenialEntry {
@@ -310,6 +310,6 @@ pub(crate) fn count_denial(key: DenialKey, source: SourceAddress) {
             }
         };
     } else {
-        let _ = DENIALS.insert(key, first, 0);
+        let _ = DENIALS.insert(&key, &first, 0);
     }
 }

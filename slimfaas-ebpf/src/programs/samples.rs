@@ -25,7 +25,7 @@ pub(super) fn take(state: &mut CountedSocket, packet: *mut __sk_buff, data: Segm
     // SAFETY: the helper has no arguments.
     let jiffies = unsafe { bpf_jiffies64() };
     if jiffies < state.samples_paused_until
-        || maps::SAMPLED_PODS.get_ptr(state.origin.pod).is_none()
+        || maps::SAMPLED_PODS.get_ptr(&state.origin.pod).is_none()
     {
         return false;
     }
@@ -50,10 +50,10 @@ pub(super) fn take(state: &mut CountedSocket, packet: *mut __sk_buff, data: Segm
     for number in 0..SAMPLES_PER_CALLER {
         let key = slot(state, number);
         // A lookup takes no lock.
-        let is_free = maps::SAMPLES.get_ptr(key).is_none();
+        let is_free = maps::SAMPLES.get_ptr(&key).is_none();
         if is_free
             && maps::SAMPLES
-                .insert(key, &*entry, BPF_NOEXIST.into())
+                .insert(&key, &*entry, BPF_NOEXIST.into())
                 .is_ok()
         {
             state.slot = number;
@@ -68,13 +68,13 @@ pub(super) fn take(state: &mut CountedSocket, packet: *mut __sk_buff, data: Segm
         let key = slot(state, number);
         // Unidentified callers share their slots, and the use must count for the right address.
         // SAFETY: map elements stay readable while the program runs.
-        if let Some(former) = unsafe { maps::SAMPLES.get(key) }
+        if let Some(former) = unsafe { maps::SAMPLES.get(&key) }
             && former.request.ended_at != 0
             && former.request.source == state.source
         {
             state.slot = number;
             state.sampled_at = now;
-            return maps::SAMPLES.insert(key, &*entry, 0).is_ok();
+            return maps::SAMPLES.insert(&key, &*entry, 0).is_ok();
         }
     }
     false
@@ -105,7 +105,7 @@ fn current(state: &CountedSocket) -> Option<&'static mut SampledRequest> {
         return None;
     }
 
-    let entry = maps::SAMPLES.get_ptr_mut(slot(state, state.slot))?;
+    let entry = maps::SAMPLES.get_ptr_mut(&slot(state, state.slot))?;
     // SAFETY: map elements stay writable while the program runs.
     let request = unsafe { &mut (*entry).request };
     (request.began_at == state.sampled_at).then_some(request)

@@ -18,7 +18,7 @@ mod tests {
     use std::path::Path;
 
     use rand::rngs::StdRng;
-    use rand::{Rng as _, SeedableRng as _};
+    use rand::{RngExt as _, SeedableRng as _};
 
     const MUTATIONS: usize = 4_000;
 
@@ -53,9 +53,9 @@ mod tests {
     fn mutate(corpus: &[Vec<u8>], rng: &mut StdRng) -> Vec<u8> {
         let (input, removed) = pick(corpus, rng, 3);
         let (donor, donated) = pick(corpus, rng, 32);
-        let byte = [rng.gen_range(0..=u8::MAX)];
+        let byte = [rng.random_range(0..=u8::MAX)];
 
-        let inserted = if rng.gen_bool(0.5) {
+        let inserted = if rng.random_bool(0.5) {
             &byte
         } else {
             &donor[donated]
@@ -69,9 +69,9 @@ mod tests {
         rng: &mut StdRng,
         longest: usize,
     ) -> (&'a [u8], Range<usize>) {
-        let input = &corpus[rng.gen_range(0..corpus.len())];
-        let start = rng.gen_range(0..=input.len());
-        let end = input.len().min(start + rng.gen_range(0..=longest));
+        let input = &corpus[rng.random_range(0..corpus.len())];
+        let start = rng.random_range(0..=input.len());
+        let end = input.len().min(start + rng.random_range(0..=longest));
         (input, start..end)
     }
 

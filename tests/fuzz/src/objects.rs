@@ -197,7 +197,7 @@ fn read<K: Decode + Resource, Facts>(object: BoundedObject, facts: fn(K) -> Fact
 #[cfg(test)]
 mod tests {
     use rand::rngs::StdRng;
-    use rand::{RngCore as _, SeedableRng as _};
+    use rand::{Rng as _, SeedableRng as _};
 
     use super::*;
 

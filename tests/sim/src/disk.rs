@@ -4,7 +4,7 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 use slimfaas_store::test_util::disk::{DiskChange, FileContent, SimulatedDisk};
 
 use crate::rng::SharedRng;
@@ -93,7 +93,7 @@ fn surviving_length(length: usize, rng: &SharedRng) -> usize {
     if rng.chance(0.7) || sectors < 2 {
         return length;
     }
-    rng.sample(|rng| rng.gen_range(1..sectors)) * SECTOR
+    rng.sample(|rng| rng.random_range(1..sectors)) * SECTOR
 }
 
 #[cfg(test)]

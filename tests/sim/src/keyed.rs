@@ -150,7 +150,7 @@ impl KeyedClients {
         if let Command::Submit { enqueue, .. } = &mut operation.command
             && self.planted != Some(Planted::ResurrectedCalls)
         {
-            enqueue.id = RequestId::new(now_ms, self.rng.sample(rand::Rng::r#gen));
+            enqueue.id = RequestId::new(now_ms, self.rng.sample(rand::RngExt::random));
             operation.request_id = enqueue.id;
         }
 

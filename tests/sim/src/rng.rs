@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 /// The generator shared by a whole simulation. All users run on one thread, so the seed also fixes
 /// their order.
@@ -22,21 +22,21 @@ impl SharedRng {
     }
 
     pub fn chance(&self, probability: f64) -> bool {
-        self.sample(|rng| rng.gen_bool(probability))
+        self.sample(|rng| rng.random_bool(probability))
     }
 
     pub fn within(&self, range: RangeInclusive<u64>) -> u64 {
-        self.sample(|rng| rng.gen_range(range))
+        self.sample(|rng| rng.random_range(range))
     }
 
     /// Picks an index of a slice of this length, which is not zero.
     pub fn index(&self, length: usize) -> usize {
-        self.sample(|rng| rng.gen_range(0..length))
+        self.sample(|rng| rng.random_range(0..length))
     }
 
     pub fn one_of<'a, T>(&self, among: &'a [T]) -> Option<&'a T> {
         let last = among.len().checked_sub(1)?;
-        Some(&among[self.sample(|rng| rng.gen_range(0..=last))])
+        Some(&among[self.sample(|rng| rng.random_range(0..=last))])
     }
 
     /// Picks each item with this probability.
@@ -49,7 +49,7 @@ impl SharedRng {
     /// Picks one item with a probability proportional to its weight.
     pub fn weighted<T: Clone>(&self, among: &[(u32, T)]) -> T {
         let total: u32 = among.iter().map(|(weight, _)| weight).sum();
-        let mut at = self.sample(|rng| rng.gen_range(0..total));
+        let mut at = self.sample(|rng| rng.random_range(0..total));
         for (weight, item) in among {
             match at.checked_sub(*weight) {
                 None => return item.clone(),

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use rand::Rng;
+use rand::RngExt;
 use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::id::{RequestId, RunId};
 use slimfaas_model::net::address::{Address, BaseUrl};
@@ -225,7 +225,7 @@ impl Workload {
     fn repeat_recent(&self) -> Option<Operation> {
         let mut operation = self.rng.one_of(&self.recent)?.clone();
         if let Command::Submit { enqueue, .. } = &mut operation.command {
-            enqueue.id = RequestId::new(self.count, self.rng.sample(|rng| rng.r#gen()));
+            enqueue.id = RequestId::new(self.count, self.rng.sample(|rng| rng.random()));
             operation.request_id = enqueue.id;
         }
         Some(operation)
@@ -321,7 +321,7 @@ impl Workload {
     pub fn new_call(&mut self, function: FunctionId, sender: Sender) -> Operation {
         self.count += 1;
         let number = self.count;
-        let entropy = self.rng.sample(|rng| rng.r#gen());
+        let entropy = self.rng.sample(|rng| rng.random());
         let request_id = RequestId::new(number, entropy);
 
         let retries = self.specs[&function].async_calls.retry_delays.len();
@@ -348,7 +348,7 @@ impl Workload {
 
     fn run(&mut self) -> Operation {
         self.count += 1;
-        let id = RunId::new(self.count, self.rng.sample(|rng| rng.r#gen()));
+        let id = RunId::new(self.count, self.rng.sample(|rng| rng.random()));
         remember(&mut self.recent_runs, id, RECENT);
 
         // All runs use the job's own specification.

@@ -37,11 +37,12 @@ impl TlsServers {
         let scratch = Scratch::new("https")?;
         std::fs::write(scratch.path().join("ca.pem"), certificate.pem())?;
         let key = PrivateKeyDer::Pkcs8(key.serialize_der().into());
-        let mut config =
-            ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-                .with_safe_default_protocol_versions()?
-                .with_no_client_auth()
-                .with_single_cert(vec![certificate.der().clone()], key)?;
+        let mut config = ServerConfig::builder_with_provider(Arc::new(
+            slimfaas_platform::net::https::crypto_provider(),
+        ))
+        .with_safe_default_protocol_versions()?
+        .with_no_client_auth()
+        .with_single_cert(vec![certificate.der().clone()], key)?;
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         Ok(Self {
             acceptor: TlsAcceptor::from(Arc::new(config)),

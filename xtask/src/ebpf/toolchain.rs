@@ -1,171 +1,113 @@
-//! Finds a compiler for eBPF programs. The toolchain of `rust-toolchain.toml` has no core library
-//! for their target.
+//! The tools that build eBPF programs with the toolchain of `rust-toolchain.toml`. It has no core
+//! library for their target, so Cargo compiles one from the component `rust-src`.
 
-use std::fmt;
+use std::fs;
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 
-use super::TARGET;
-use crate::packages::{output, path_variable};
+use crate::cargo::{cargo, in_repository};
+use crate::packages::{output, run};
+use crate::terminal::progress;
+use crate::tools;
 
-/// Environment variable that overrides the compiler.
-const COMPILER: &str = "SLIMFAAS_BPF_RUSTC";
-
-/// Debian 12 packages for the compiler and the linker's build dependencies.
-pub(super) const DEBIAN_PACKAGES: &[&str] = &[
-    "rustc-web",
-    "libstd-rust-web-dev-bpf",
-    "llvm-22-dev",
-    "libpolly-22-dev",
-    "libzstd-dev",
-    "zlib1g-dev",
-];
-
-const ADVICE: &str = "\
-no compiler for eBPF programs found. Install one of:
-  Debian 12:  apt-get install rustc-web libstd-rust-web-dev-bpf llvm-22-dev libpolly-22-dev libzstd-dev zlib1g-dev
-  elsewhere:  rustup toolchain install nightly --profile minimal --component rust-src, and LLVM of nightly's major
-              version with its headers
-or set SLIMFAAS_BPF_RUSTC to a rustc with a core library for bpfel-unknown-none";
+const LINKER_VERSION: &str = "0.13.0";
+/// The start of the file name of rustc's LLVM, as in `libLLVM.so.23.1-rust-1.100.1-stable`.
+const LLVM_LIBRARY: &str = "libLLVM.so.";
 
 pub(super) struct Toolchain {
-    kind: CompilerKind,
-    /// The major version of the compiler's LLVM.
-    pub(super) llvm: u32,
-}
-
-enum CompilerKind {
-    /// A stable release with a core library for the target.
-    Prebuilt(PathBuf),
-    /// rustup's nightly, which builds the core library from source.
-    Nightly,
-}
-
-impl fmt::Display for Toolchain {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.kind {
-            CompilerKind::Prebuilt(rustc) => write!(f, "{} (LLVM {})", rustc.display(), self.llvm),
-            CompilerKind::Nightly => write!(f, "rustup's nightly (LLVM {})", self.llvm),
-        }
-    }
+    pub(super) linker: PathBuf,
+    pub(super) objcopy: PathBuf,
 }
 
 impl Toolchain {
-    pub(super) fn find() -> Result<Self> {
-        if let Some(rustc) = path_variable(COMPILER) {
-            return prebuilt(&rustc)
-                .with_context(|| format!("{COMPILER} has no core library for {TARGET}"));
+    /// Installs what is missing: the source of the core library, and bpf-linker.
+    pub(super) fn install() -> Result<Self> {
+        let sysroot = rustc_path("sysroot")?;
+        if !sysroot.join("lib/rustlib/src/rust/library").is_dir() {
+            run(in_repository(Path::new("rustup")).args(["component", "add", "rust-src"]))
+                .context("the eBPF programs need rustup's component rust-src")?;
         }
 
-        // The distribution's compiler: `rustc` on the path is usually rustup's, which has no such
-        // library.
-        match prebuilt(Path::new("/usr/bin/rustc")).or_else(nightly) {
-            Some(toolchain) => Ok(toolchain),
-            None => bail!("{ADVICE}"),
-        }
+        let host_tools = rustc_path("target-libdir")?.with_file_name("bin");
+        Ok(Self {
+            linker: install_linker(&sysroot.join("lib"))?,
+            objcopy: host_tools.join("rust-objcopy"),
+        })
     }
 
-    /// Returns a cargo command that compiles with this toolchain.
-    pub(super) fn cargo(&self) -> Command {
-        match &self.kind {
-            CompilerKind::Prebuilt(rustc) => {
-                let mut command = crate::cargo::cargo(&[]);
-                // Lets a stable release use unstable features.
-                command.env("RUSTC", rustc).env("RUSTC_BOOTSTRAP", "1");
-                command
-            }
-            CompilerKind::Nightly => {
-                let mut command = Command::new("rustup");
-                command.args(["run", "nightly", "cargo", "-Zbuild-std=core"]);
-                // Set by the cargo that runs this tool; they would select its toolchain.
-                command
-                    .env_remove("CARGO")
-                    .env_remove("RUSTC")
-                    .env_remove("RUSTUP_TOOLCHAIN");
-                command
-            }
-        }
-    }
-
-    /// Finds `llvm-strip`, preferring the compiler's LLVM version.
-    pub(super) fn strip(&self) -> Option<PathBuf> {
-        let own = llvm_prefix(self.llvm).join("bin/llvm-strip");
-        if own.is_file() {
-            Some(own)
-        } else {
-            crate::packages::find("llvm-strip")
-        }
+    /// Returns a command that builds for `bpfel-unknown-none`.
+    pub(super) fn cargo_build(&self) -> Command {
+        let mut command = cargo(&["build", "-Zbuild-std=core"]);
+        command
+            // Lets a stable release use unstable features.
+            .env("RUSTC_BOOTSTRAP", "1")
+            .env("CARGO_TARGET_BPFEL_UNKNOWN_NONE_LINKER", &self.linker);
+        command
     }
 }
 
-/// Returns the installation directory of an LLVM version: `LLVM_PREFIX`, or Debian's default.
-pub(super) fn llvm_prefix(version: u32) -> PathBuf {
-    path_variable("LLVM_PREFIX")
-        .unwrap_or_else(|| PathBuf::from(format!("/usr/lib/llvm-{version}")))
+fn rustc_path(name: &str) -> Result<PathBuf> {
+    let path = output(in_repository(Path::new("rustc")).args(["--print", name]))?;
+    Ok(PathBuf::from(path.trim()))
 }
 
-fn prebuilt(rustc: &Path) -> Option<Toolchain> {
-    let dir =
-        output(Command::new(rustc).args(["--print", "target-libdir", "--target", TARGET])).ok()?;
-    let mut files = std::fs::read_dir(dir.trim()).ok()?.flatten();
-    let has_core = files.any(|entry| entry.file_name().to_string_lossy().starts_with("libcore-"));
-    if !has_core {
-        return None;
+/// Installs bpf-linker if it is missing, and returns its path. It reads the compiler's bitcode, so
+/// it links the compiler's own LLVM from `libraries`.
+fn install_linker(libraries: &Path) -> Result<PathBuf> {
+    let llvm = llvm_version(libraries)?;
+    let root = tools::dir()?.join(format!("bpf-linker-{LINKER_VERSION}-llvm-{llvm}"));
+    let linker = root.join("bin/bpf-linker");
+
+    // bpf-linker is built with the first name, and loads the second.
+    let library = format!("{LLVM_LIBRARY}{llvm}");
+    fs::create_dir_all(root.join("lib"))?;
+    for name in ["libLLVM.so", &library] {
+        let link = root.join("lib").join(name);
+        if !link.try_exists()? {
+            // The link dangles if the toolchain has moved, and is absent at first.
+            let _ = fs::remove_file(&link);
+            symlink(libraries.join(&library), link)?;
+        }
+    }
+    if linker.is_file() {
+        return Ok(linker);
     }
 
-    let version = output(Command::new(rustc).arg("-vV")).ok()?;
-    let llvm = llvm_version(&version)?;
-    Some(Toolchain {
-        kind: CompilerKind::Prebuilt(rustc.to_owned()),
-        llvm,
+    progress(&format!(
+        "installing bpf-linker {LINKER_VERSION} for LLVM {llvm}; takes about a minute"
+    ));
+    let major = llvm.split('.').next().unwrap_or_default();
+    let build_dir = root.join("build");
+    let mut command = cargo(&["install", "bpf-linker", "--locked"]);
+    // A debug build is enough: the linker spends its time in LLVM, which is prebuilt.
+    command
+        .args(["--version", LINKER_VERSION])
+        .args(["--debug", "--no-default-features"])
+        .arg(format!("--features=llvm-{major}"))
+        .arg("--root")
+        .arg(&root)
+        .env("LLVM_PREFIX", &root)
+        .env("CARGO_TARGET_DIR", &build_dir);
+    run(&mut command).context("cannot build bpf-linker")?;
+
+    fs::remove_dir_all(build_dir).context("cannot remove the linker's build directory")?;
+    Ok(linker)
+}
+
+/// Returns the version of the LLVM in `libraries`, such as `23.1-rust-1.100.1-stable`.
+fn llvm_version(libraries: &Path) -> Result<String> {
+    let version = fs::read_dir(libraries)?.flatten().find_map(|entry| {
+        let name = entry.file_name().into_string().ok()?;
+        name.strip_prefix(LLVM_LIBRARY).map(str::to_owned)
+    });
+
+    version.with_context(|| {
+        format!(
+            "{} has no libLLVM: build the eBPF programs on Linux with a toolchain from rustup",
+            libraries.display()
+        )
     })
-}
-
-fn nightly() -> Option<Toolchain> {
-    let sysroot = nightly_rustc(&["--print", "sysroot"])?;
-    let core = Path::new(sysroot.trim()).join("lib/rustlib/src/rust/library/core/src/lib.rs");
-    if !core.is_file() {
-        return None;
-    }
-
-    let llvm = llvm_version(&nightly_rustc(&["-vV"])?)?;
-    Some(Toolchain {
-        kind: CompilerKind::Nightly,
-        llvm,
-    })
-}
-
-/// Returns the output of rustup's nightly compiler, if it is installed.
-fn nightly_rustc(arguments: &[&str]) -> Option<String> {
-    let mut rustup = Command::new("rustup");
-    output(rustup.args(["run", "nightly", "rustc"]).args(arguments)).ok()
-}
-
-/// Parses the major version from a line such as `LLVM version: 22.1.8`.
-fn llvm_version(verbose: &str) -> Option<u32> {
-    let version = verbose
-        .lines()
-        .find_map(|line| line.strip_prefix("LLVM version: "))?;
-    version.split('.').next()?.parse().ok()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn reads_the_major_version_of_llvm() {
-        let check = |text: &str, expected: Option<u32>| {
-            assert_eq!(llvm_version(text), expected, "{text:?}")
-        };
-        check(
-            "rustc 1.96.0\nbinary: rustc\nrelease: 1.96.0\nLLVM version: 22.1.8\n",
-            Some(22),
-        );
-        check("LLVM version: 23.0", Some(23));
-        check("LLVM version: x", None);
-        check("rustc 1.96.0", None);
-    }
 }

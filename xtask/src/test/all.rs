@@ -1,13 +1,13 @@
 //! `cargo xtask test --all`: every test that is not left to `--soak`, in independent parts.
 
+use std::path::Path;
 use std::process::Command;
 
 use anyhow::Result;
 use clap::ValueEnum;
 use xtask::binaries::gateway_and_agent;
-use xtask::cargo::{BINARY, cargo, repository, target_dir};
+use xtask::cargo::{BINARY, cargo, in_repository, repository, target_dir};
 use xtask::packages;
-use xtask::tools::ensure_prebuilt;
 
 use super::debug_build::{self, DebugBuild};
 use super::nextest::{Nextest, Provision};
@@ -103,14 +103,15 @@ fn count_instructions() -> Result<()> {
 /// Type-checks the client for the systems whose binaries cannot be linked here. One command for both
 /// shares their build scripts and macros.
 fn check_client() -> Result<()> {
-    let c_tool = repository().join("xtask/empty-object.sh");
+    const TARGETS: [&str; 2] = ["aarch64-apple-darwin", "x86_64-pc-windows-msvc"];
+    let mut rustup = in_repository(Path::new("rustup"));
+    packages::run(rustup.args(["target", "add"]).args(TARGETS))?;
 
+    let c_tool = repository().join("xtask/empty-object.sh");
     let mut check = cargo(&["check", "--package=kubectl-slimfaas"]);
     check
-        .arg("--target=aarch64-apple-darwin")
-        .arg("--target=x86_64-pc-windows-msvc")
+        .args(TARGETS.map(|target| format!("--target={target}")))
         .env("CARGO_TARGET_DIR", target_dir().join("client"))
-        .env("RUSTC", ensure_prebuilt("cross-rustc")?)
         .env("TARGET_CC", &c_tool)
         .env("TARGET_AR", &c_tool);
     packages::run(&mut check)

@@ -44,13 +44,6 @@ pub(super) const TOOLS: &[Tool] = &[
         package: "coredns=1.8.4",
         binary: "coredns",
     },
-    // conda-forge has no standard library for macOS at the version of `rust-toolchain.toml`.
-    Tool {
-        name: "cross-rustc",
-        package: "rust=1.96.0 rust-std-aarch64-apple-darwin=1.96.0 \
-                  rust-std-x86_64-pc-windows-msvc=1.96.0",
-        binary: "rustc",
-    },
     Tool {
         name: "docker-compose",
         package: "docker-compose=5.5.1",

@@ -362,9 +362,6 @@ fn raise_locked_memory_limit() {
 /// Parses the ELF object, and creates its maps or opens the pinned ones.
 fn load_object(object: &[u8], pins: Option<&Pins>) -> Result<Ebpf, KernelError> {
     let mut loader = EbpfLoader::new();
-    // The programs use none of the kernel's types, so they load without its BTF.
-    loader.btf(None);
-
     if let Some(pins) = pins {
         let dir = pins.maps()?;
         for name in PINNED {

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use rand::Rng as _;
-use rand::rngs::OsRng;
+use rand::RngExt as _;
+use rand::rand_core::UnwrapErr;
+use rand::rngs::SysRng;
 use slimfaas_kube_objects::client::ConnectError;
 
 use crate::api_server::{NodeApi, NodeApiError};
@@ -11,7 +12,7 @@ use crate::observed::secrets::Keyring;
 
 /// Returns a key or salt from the operating system's random number generator.
 pub(crate) fn random_key() -> u128 {
-    OsRng.r#gen()
+    UnwrapErr(SysRng).random()
 }
 
 /// A key rotation stopped before its end. All nodes still accept each other's tags.

@@ -40,7 +40,7 @@ pub(crate) async fn while_unused<W: Future<Output = Infallible>>(
             // Freezing could stall connections that cannot be seen, so the process stays thawed.
             let reason = format!("connections cannot be counted: {error}");
             report(orchestrator, replica, FreezeState::Unfit(reason));
-            return watch_health().await;
+            watch_health().await;
         }
 
         report(orchestrator, replica, FreezeState::Frozen);

@@ -203,7 +203,7 @@ impl SharedIdentity {
         let public_key = [SPKI_PREFIX, pair.public_key().as_ref()].concat();
         let private_key = PrivatePkcs8KeyDer::from([PKCS8_PREFIX, key.bytes()].concat());
 
-        let provider = rustls::crypto::ring::default_provider();
+        let provider = net::https::crypto_provider();
         let signer = provider.key_provider.load_private_key(private_key.into());
         let key_pair = CertifiedKey::new(vec![public_key.clone().into()], signer.expect(VALID));
         Arc::new(Self {

@@ -113,7 +113,7 @@ impl FunctionPermits {
 
         let update = permits
             .used
-            .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |used| {
+            .try_update(Ordering::SeqCst, Ordering::SeqCst, |used| {
                 (used < permits.usable()).then_some(used + 1)
             });
         let Ok(used_before) = update else {

@@ -57,7 +57,7 @@ impl PerSecond {
     pub(crate) fn take(&self, now: Tick, limit: u32) -> bool {
         let second = now.0 / 1000;
         self.state
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |state| {
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, |state| {
                 Self::add_event(state, second, limit)
             })
             .is_ok()

@@ -6,7 +6,7 @@ use std::hash::{DefaultHasher, Hasher};
 use std::ops::RangeInclusive;
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 /// Simulated milliseconds.
 pub(crate) type Millis = u64;
@@ -30,15 +30,15 @@ impl Timeline {
     }
 
     pub(crate) fn chance(&mut self, probability: f64) -> bool {
-        self.rng.gen_bool(probability)
+        self.rng.random_bool(probability)
     }
 
     pub(crate) fn within(&mut self, range: RangeInclusive<u64>) -> u64 {
-        self.rng.gen_range(range)
+        self.rng.random_range(range)
     }
 
     pub(crate) fn index_below(&mut self, end: usize) -> usize {
-        self.rng.gen_range(0..end)
+        self.rng.random_range(0..end)
     }
 
     pub(crate) fn one_of<T: Copy>(&mut self, among: &[T]) -> T {

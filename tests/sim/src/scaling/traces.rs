@@ -3,7 +3,7 @@
 use std::f64::consts::PI;
 use std::ops::Range;
 
-use rand::distributions::Standard;
+use rand::distr::StandardUniform;
 
 use crate::rng::SharedRng;
 
@@ -108,7 +108,7 @@ pub fn short_or_long(short: f64, long: f64) -> impl Fn(&SharedRng) -> f64 {
 }
 
 fn uniform(rng: &SharedRng) -> f64 {
-    rng.sample(|rng| rand::Rng::sample(rng, Standard))
+    rng.sample(|rng| rand::RngExt::sample(rng, StandardUniform))
 }
 
 fn exponential(rng: &SharedRng, mean: f64) -> f64 {

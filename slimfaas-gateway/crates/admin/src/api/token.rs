@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use http::{HeaderMap, header, request};
-use rand::RngCore as _;
+use rand::TryRng as _;
+use rand::rngs::SysRng;
 use slimfaas_config::Config;
 use slimfaas_model::access::caller::Access;
 use slimfaas_platform::{drain, workers};
@@ -256,7 +257,7 @@ impl RoleToken {
 /// Fails if the file cannot be written.
 pub fn create_token_file(file: &Path) -> io::Result<()> {
     let mut random = [0; RANDOM_BYTES];
-    rand::rngs::OsRng.fill_bytes(&mut random);
+    SysRng.try_fill_bytes(&mut random)?;
     let token = slimfaas_model::codec::hex(&random);
 
     let opened = OpenOptions::new()

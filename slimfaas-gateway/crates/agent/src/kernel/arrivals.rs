@@ -55,7 +55,7 @@ impl ArrivalCounters {
     pub(crate) fn follow(&mut self, pod: u64, cgroup: &Path) -> Result<(), KernelError> {
         let zeroes = vec![Arrivals::default().to_bytes(); cpu_count()?];
         let per_cpu = PerCpuValues::try_from(zeroes).map_err(KernelError::CpuCount)?;
-        self.arrivals.insert(pod, per_cpu, 0).map_err(map_error)?;
+        self.arrivals.insert(&pod, per_cpu, 0).map_err(map_error)?;
 
         let link = links::attach(ARRIVALS, self.program.as_fd(), cgroup)?;
         self.links.insert(pod, link);
@@ -94,5 +94,6 @@ fn map_error(error: MapError) -> KernelError {
 }
 
 fn cpu_count() -> Result<usize, KernelError> {
-    aya::util::nr_cpus().map_err(|(_, error)| KernelError::CpuCount(error))
+    let count = aya::util::nr_cpus().map_err(|(_, error)| KernelError::CpuCount(error))?;
+    Ok(count.get() as usize)
 }

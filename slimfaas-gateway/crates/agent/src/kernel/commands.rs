@@ -46,7 +46,7 @@ impl KernelCommands {
         }
         let mut map: Array<MapData, [u8; size_of::<TaskLayout>()]> =
             take(ebpf, map_names::TASK_LAYOUT)?;
-        map.set(0, layout.to_bytes(), 0)
+        map.set(0, &layout.to_bytes(), 0)
             .map_err(|error| KernelError::map(map_names::TASK_LAYOUT, error))?;
 
         let commands = Self {

@@ -238,7 +238,7 @@ impl Maps {
 
     pub(super) fn set(&mut self, setting: KernelSetting, value: u64) -> Result<(), KernelError> {
         self.settings
-            .set(setting as u32, value, 0)
+            .set(setting as u32, &value, 0)
             .map_err(|error| KernelError::map(map_names::SETTINGS, error))
     }
 }

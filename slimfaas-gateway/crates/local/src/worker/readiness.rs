@@ -84,12 +84,12 @@ impl<'a> ReplicaProber<'a> {
         self.set_state(PodState::Ready, address);
 
         if self.replica.entry.spec.freeze_for.is_none() {
-            return Ok(self.watch_health(address).await);
+            self.watch_health(address).await;
         }
         let freezing = freeze::while_unused(self.orchestrator, self.replica, pid, port, || {
             self.watch_health(address)
         });
-        Ok(freezing.await)
+        freezing.await
     }
 
     /// Follows the server at a `debugUrl`, which may start at any time.

@@ -19,7 +19,7 @@ pub(super) async fn run(
     let mut sources = BTreeMap::new();
     update_watches(&mut sources, &orchestrator.manifest());
     let Some(reload) = reload else {
-        return restart_on_changes(orchestrator, &mut sources).await;
+        restart_on_changes(orchestrator, &mut sources).await
     };
 
     let paths = reload.files.iter().chain(&reload.env_files).cloned();

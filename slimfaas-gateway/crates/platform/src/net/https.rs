@@ -23,6 +23,13 @@ use slimfaas_model::spec::UpstreamProtocol;
 /// A connector for the clients of hyper-util and tonic.
 pub type Connector = HttpsConnector<HttpConnector>;
 
+/// Returns the cryptography of all TLS connections, which is ring's. It has no post-quantum key
+/// exchange.
+#[expect(deprecated, reason = "`deny.toml` says why ring is the only provider")]
+pub fn crypto_provider() -> CryptoProvider {
+    rustls::crypto::ring::default_provider()
+}
+
 /// The root certificates that a client trusts.
 #[derive(Clone, Copy, Debug)]
 pub enum TrustRoots<'a> {
@@ -96,7 +103,7 @@ impl ClientIdentity {
     pub fn read(certificate: &Path, key: &Path) -> Result<Self, CaFileError> {
         let chain = CertificateDer::pem_file_iter(certificate)?.collect::<Result<_, _>>()?;
         let key = PrivateKeyDer::from_pem_file(key)?;
-        let provider = rustls::crypto::ring::default_provider();
+        let provider = crypto_provider();
         Ok(Self(CertifiedKey::from_der(chain, key, &provider)?))
     }
 }
@@ -106,7 +113,7 @@ pub(super) fn tls_config(
     roots: TrustRoots<'_>,
     protocol: UpstreamProtocol,
 ) -> Result<ClientConfig, TrustRootsError> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(crypto_provider());
     let algorithms = provider.signature_verification_algorithms;
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()

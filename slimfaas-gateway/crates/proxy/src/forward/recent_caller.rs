@@ -147,7 +147,7 @@ pub(super) async fn keep_recording(connection: &Connection, target: &Function) -
         caller = identify(connection, target);
     }
     let CallerKind::Workload(caller) = caller else {
-        return std::future::pending().await;
+        std::future::pending::<Infallible>().await
     };
 
     loop {

@@ -87,6 +87,7 @@ impl H1Connection {
 
     /// Sends a request, and waits for the head of the response. The error returns the request if
     /// hyper has not begun to send it.
+    #[expect(clippy::result_large_err, reason = "the error is hyper's own")]
     pub(super) fn send(
         &mut self,
         mut request: Request<RequestBody>,

@@ -12,8 +12,8 @@ use parking_lot::RwLock;
 pub use redb::StorageBackend;
 use redb::backends::FileBackend;
 use redb::{
-    Builder, CompactionError, DatabaseError, ReadTransaction, ReadableDatabase, ReadableTable,
-    StorageError, TableDefinition, WriteTransaction,
+    Builder, CompactionError, CompactionMode, DatabaseError, ReadTransaction, ReadableDatabase,
+    ReadableTable, StorageError, TableDefinition, WriteTransaction,
 };
 use slimfaas_model::codec::{self, Reader};
 
@@ -77,7 +77,7 @@ impl Database {
     fn create(path: &Path) -> Result<()> {
         let unfinished = path.with_extension("new");
         filesystem::if_exists(std::fs::remove_file(&unfinished))?;
-        let backend = FileBackend::new(filesystem::open_private(&unfinished)?)?;
+        let backend = FileBackend::new(filesystem::open_private(&unfinished)?);
         Builder::new().create_with_backend(backend)?.close()?;
 
         std::fs::rename(&unfinished, path)?;
@@ -116,7 +116,7 @@ impl Database {
     pub(super) fn compact(&self) -> Result<bool> {
         let mut guard = self.0.write();
         let database = guard.as_mut().ok_or(StorageError::DatabaseClosed)?;
-        match database.compact() {
+        match database.compact(CompactionMode::Balanced) {
             Ok(_has_moved_pages) => Ok(true),
             Err(CompactionError::TransactionInProgress) => Ok(false),
             Err(error) => Err(error.into()),

@@ -288,7 +288,7 @@ fn scan_entries(
     let start_key = first_index.to_be_bytes();
     let mut next_index = first_index;
 
-    for row in table.range::<&[u8]>(&start_key[..]..)? {
+    for row in table.range(&start_key[..]..)? {
         let (key, part) = row?;
         // A key starts with its entry's index, which further rows of the same entry repeat. A key
         // that is too short counts as a gap.
@@ -343,7 +343,7 @@ impl LogTransaction<'_> {
         let start = range.start.to_be_bytes();
         let end = range.end.to_be_bytes();
         let mut table = self.transaction.open_table(ENTRIES)?;
-        table.retain_in::<&[u8], _>(&start[..]..&end[..], |_, _| false)?;
+        table.retain_in(&start[..]..&end[..], |_, _| false)?;
         Ok(())
     }
 

@@ -269,7 +269,7 @@ fn first(table: &impl ReadTable, of: StateTable, from: &[u8]) -> Result<Option<R
 
     let start = key_in(of, from);
     let end = [of as u8 + 1];
-    let Some(row) = table.range::<&[u8]>(&*start..&end[..])?.next() else {
+    let Some(row) = table.range(&*start..&end[..])?.next() else {
         return Ok(None);
     };
 

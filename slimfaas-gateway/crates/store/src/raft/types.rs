@@ -8,8 +8,9 @@ use bytes::Bytes;
 use openraft::type_config::alias;
 use openraft_rt::deterministic_rng::DeterministicRng;
 use openraft_rt_tokio::TokioRuntime;
-use rand::rngs::{OsRng, StdRng};
-use rand::{RngCore, SeedableRng};
+use rand::rand_core::UnwrapErr;
+use rand::rngs::{StdRng, SysRng};
+use rand::{Rng, SeedableRng};
 use tokio::sync::OwnedMutexGuard;
 
 use super::spool::Spool;
@@ -127,7 +128,7 @@ impl Entropy {
     pub(super) fn next_u64() -> u64 {
         SEEDED.with_borrow_mut(|seeded| match seeded {
             Some(rng) => rng.next_u64(),
-            None => OsRng.next_u64(),
+            None => UnwrapErr(SysRng).next_u64(),
         })
     }
 
@@ -135,7 +136,7 @@ impl Entropy {
     pub fn fill_bytes(bytes: &mut [u8]) {
         SEEDED.with_borrow_mut(|seeded| match seeded {
             Some(rng) => rng.fill_bytes(bytes),
-            None => OsRng.fill_bytes(bytes),
+            None => UnwrapErr(SysRng).fill_bytes(bytes),
         });
     }
 }

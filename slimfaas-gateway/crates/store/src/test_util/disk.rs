@@ -6,6 +6,7 @@ use std::io;
 use std::sync::{Arc, LazyLock};
 
 use parking_lot::Mutex;
+use redb::BackendError;
 
 use crate::{StorageBackend, StoreBackend};
 
@@ -209,11 +210,11 @@ impl SimulatedFile {
 }
 
 impl StorageBackend for SimulatedFile {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.disk.0.lock().files[self.number].present.len() as u64)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let state = self.disk.0.lock();
         state.working()?;
 
@@ -221,16 +222,16 @@ impl StorageBackend for SimulatedFile {
         let bytes = state.files[self.number]
             .present
             .get(at..at + out.len())
-            .ok_or(io::ErrorKind::UnexpectedEof)?;
+            .ok_or(io::Error::from(io::ErrorKind::UnexpectedEof))?;
         out.copy_from_slice(bytes);
         Ok(())
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
-        self.change(DiskChange::Length(len as usize))
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
+        Ok(self.change(DiskChange::Length(len as usize))?)
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         let mut state = self.disk.0.lock();
         state.syncs += 1;
         if state.fails_at.is_some_and(|at| state.syncs >= at) {
@@ -248,7 +249,7 @@ impl StorageBackend for SimulatedFile {
         Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.change(DiskChange::Bytes(offset as usize, data.to_vec()))
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
+        Ok(self.change(DiskChange::Bytes(offset as usize, data.to_vec()))?)
     }
 }

@@ -1,6 +1,6 @@
 //! Files that cannot be used, and volumes without space.
 
-use redb::ReadableDatabase as _;
+use redb::{ReadableDatabase as _, ReadableTable as _};
 
 use super::disk::SurvivingWrites;
 use super::{SingleNode, large};
@@ -60,8 +60,8 @@ async fn refuses_another_format_and_leaves_it_unchanged() {
     let database = redb::Database::open(&file).unwrap();
     let transaction = database.begin_read().unwrap();
     assert_eq!(transaction.list_tables().unwrap().count(), 1);
-    let row = transaction.open_table(table).unwrap().get(1).unwrap();
-    assert_eq!(row.unwrap().value(), 2);
+    let rows = transaction.open_table(table).unwrap();
+    assert_eq!(rows.get(1).unwrap().unwrap().value(), 2);
 }
 
 #[tokio::test]

@@ -100,7 +100,7 @@ impl Export {
     pub(super) fn admit(&self, bytes: usize) -> bool {
         let reserved = self
             .free_bytes
-            .fetch_update(Ordering::AcqRel, Ordering::Acquire, |free| {
+            .try_update(Ordering::AcqRel, Ordering::Acquire, |free| {
                 free.checked_sub(bytes)
             });
         if reserved.is_ok() {

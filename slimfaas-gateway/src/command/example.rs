@@ -4,7 +4,6 @@
 
 mod routes;
 
-use std::convert::Infallible;
 use std::future::Future;
 use std::io::{self, Write as _};
 use std::net::IpAddr;
@@ -142,7 +141,7 @@ async fn serve(
         let function = Arc::clone(&function);
         let service = service_fn(move |request| {
             let function = Arc::clone(&function);
-            async move { Ok::<_, Infallible>(function.serve(request).await) }
+            async move { Ok::<_, !>(function.serve(request).await) }
         });
         let connection = server.serve_connection_with_upgrades(TokioIo::new(stream), service);
         connections.spawn(graceful.watch(connection.into_owned()));

@@ -1,6 +1,5 @@
 //! Clients that make the gateway buffer or store more than their share.
 
-use std::convert::Infallible;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
@@ -158,8 +157,8 @@ fn unfinished_uploads_are_evicted_and_deleted() -> Result<()> {
 
 /// Unfinished requests of one HTTP/2 connection, which end on drop.
 struct Unfinished {
-    _connection: SendRequest<Channel<Bytes, Infallible>>,
-    _bodies: Vec<Sender<Bytes, Infallible>>,
+    _connection: SendRequest<Channel<Bytes, !>>,
+    _bodies: Vec<Sender<Bytes, !>>,
 }
 
 async fn unfinished(
@@ -173,7 +172,7 @@ async fn unfinished(
     tokio::spawn(driver);
     let mut bodies = Vec::new();
     for _ in 0..count {
-        let (mut sender, body) = Channel::<Bytes, Infallible>::new(1);
+        let (mut sender, body) = Channel::<Bytes, !>::new(1);
         let request = hyper::Request::post(format!("http://h{target}")).body(body)?;
         connection.ready().await?;
         let answer = connection.send_request(request);

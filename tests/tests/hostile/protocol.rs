@@ -1,6 +1,5 @@
 //! Requests and responses that two parsers could interpret differently.
 
-use std::convert::Infallible;
 use std::io::{Read as _, Write as _};
 use std::time::Duration;
 
@@ -48,7 +47,7 @@ fn http2(
         let (mut sender, connection) =
             hyper::client::conn::http2::handshake(TokioExecutor::new(), stream).await?;
         tokio::spawn(connection);
-        let (mut pieces, content) = Channel::<Bytes, Infallible>::new(1);
+        let (mut pieces, content) = Channel::<Bytes, !>::new(1);
         let response = sender.send_request(request.body(content)?);
         if !body.is_empty() {
             pieces

@@ -1,6 +1,5 @@
 //! Functions whose responses are too large, never end, or never come.
 
-use std::convert::Infallible;
 use std::io;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -168,7 +167,7 @@ impl HostileFunction {
         if self.name == HTTP2_DOWNLOAD {
             let service =
                 hyper::service::service_fn(|_request: http::Request<hyper::body::Incoming>| {
-                    std::future::ready(Ok::<_, Infallible>(http::Response::new(Full::new(
+                    std::future::ready(Ok::<_, !>(http::Response::new(Full::new(
                         Bytes::from_static(&LARGE_BODY),
                     ))))
                 });

@@ -4,7 +4,6 @@
 //! Attackers release nothing while that client waits, so a request that they block times out and
 //! fails the test. Latencies are printed, not asserted.
 
-use std::convert::Infallible;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -93,8 +92,7 @@ impl Attack {
                 }
             }
             Self::Streams(method, target, bytes, window) => {
-                let mut sender =
-                    http2::<Channel<Bytes, Infallible>>(ATTACKER, gateway, window).await?;
+                let mut sender = http2::<Channel<Bytes, !>>(ATTACKER, gateway, window).await?;
                 let mut open = Vec::new();
                 for _ in 0..STREAMS {
                     let (mut body, rest) = Channel::new(1);

@@ -1,6 +1,5 @@
 //! Protocol upgrades, and HTTP/2 with prior knowledge.
 
-use std::convert::Infallible;
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr};
 use std::time::Duration;
@@ -266,7 +265,7 @@ fn http2_streams_in_both_directions_with_trailers() -> Result<()> {
         .start()?;
     runtime()?.block_on(async {
         let mut sender = connect(gateway.address).await?;
-        let (mut pieces, body) = Channel::<Bytes, Infallible>::new(1);
+        let (mut pieces, body) = Channel::<Bytes, !>::new(1);
         let request = Request::post("http://gateway/function/f/echo").body(body)?;
         let sending = sender.send_request(request);
         pieces.send_data(Bytes::from_static(b"first")).await?;

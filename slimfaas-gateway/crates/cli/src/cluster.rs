@@ -1,7 +1,6 @@
 //! Reaches a cluster from outside, with the user's kubeconfig and permissions.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::io;
 
 use k8s_openapi::ByteString;
@@ -586,7 +585,7 @@ impl RemoteGateway {
         name: &str,
         listener: TcpListener,
         failed: fn(io::Error),
-    ) -> Infallible {
+    ) -> ! {
         let pods = Api::namespaced(self.client.clone(), &self.namespace());
         let mut tunnels = JoinSet::new();
 

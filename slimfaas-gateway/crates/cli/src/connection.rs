@@ -194,7 +194,7 @@ pub(super) struct GatewayConnection {
     /// The selected namespace, unless it is that of the gateway, which stands for all.
     scope: Option<String>,
     /// The port-forward, if the gateway is in a cluster.
-    pub(super) forwarding: JoinSet<std::convert::Infallible>,
+    pub(super) forwarding: JoinSet<!>,
 }
 
 impl GatewayOptions {

@@ -9,7 +9,6 @@ mod scale;
 mod victims;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -60,10 +59,7 @@ impl Orchestrator for KubeOrchestrator {
         })
     }
 
-    fn serve_wishes<'a>(
-        &'a self,
-        handler: &'a dyn WishHandler,
-    ) -> OrchestratorFuture<'a, Infallible> {
+    fn serve_wishes<'a>(&'a self, handler: &'a dyn WishHandler) -> OrchestratorFuture<'a, !> {
         Box::pin(status::run(self, handler))
     }
 

@@ -235,7 +235,7 @@ async fn monitor_ready_pod(
         };
         pod.report(results, ProbeResult { state, ..ready });
     });
-    match health.await {}
+    health.await
 }
 
 impl ProbeTarget {

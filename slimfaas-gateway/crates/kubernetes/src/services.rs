@@ -984,7 +984,6 @@ fn ignore_status<T>(code: u16, result: kube::Result<T>) -> kube::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
 
     use kube::client::Body;
     use serde_json::json;
@@ -1016,7 +1015,7 @@ mod tests {
             memory_limit: None,
         };
         let server = tower::service_fn(|_: http::Request<Body>| async {
-            Ok::<_, Infallible>(http::Response::new(Body::empty()))
+            Ok::<_, !>(http::Response::new(Body::empty()))
         });
         let clients = ApiClients::of_client(&Client::new(server, "slimfaas"));
 

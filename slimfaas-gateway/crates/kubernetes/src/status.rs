@@ -8,7 +8,6 @@ mod rate_limit;
 mod turn;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -47,7 +46,7 @@ struct StatusReconciler {
     generation: u64,
 }
 
-pub(crate) async fn run(kube: &KubeOrchestrator, handler: &dyn WishHandler) -> Infallible {
+pub(crate) async fn run(kube: &KubeOrchestrator, handler: &dyn WishHandler) -> ! {
     let writer = StatusWriter {
         kube,
         handler,

@@ -1,6 +1,5 @@
 //! Stops the processes of functions that are not in use, as node agents freeze pods.
 
-use std::convert::Infallible;
 use std::io;
 use std::path::Path;
 use std::pin::pin;
@@ -24,16 +23,16 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Freezes the process whenever it is unused, and thaws it when it is needed again. `watch_health`
 /// runs only while the process is thawed, since a frozen one would fail its probes.
-pub(crate) async fn while_unused<W: Future<Output = Infallible>>(
+pub(crate) async fn while_unused<W: Future<Output = !>>(
     orchestrator: &LocalOrchestrator,
     replica: &Replica,
     pid: Pid,
     port: u16,
     watch_health: impl Fn() -> W,
-) -> Infallible {
+) -> ! {
     loop {
         let wait_result = tokio::select! {
-            never = watch_health() => match never {},
+            never = watch_health() => never,
             wait_result = until_unused(orchestrator, replica, port) => wait_result,
         };
         if let Err(error) = wait_result {

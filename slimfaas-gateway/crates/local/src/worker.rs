@@ -95,7 +95,7 @@ impl LocalOrchestrator {
                 Ok(()) = manifest_changes.changed() => {
                     self.reconcile_processes(&mut processes, tasks);
                 }
-                never = &mut reloading => match never {},
+                never = &mut reloading => never,
                 Some(replica) = replica_queue.recv() => {
                     tasks.spawn(replica::run(Arc::clone(self), replica));
                 }

@@ -1,6 +1,5 @@
 //! Probes a starting pod until it serves, within milliseconds, and then checks its health.
 
-use std::convert::Infallible;
 use std::io;
 use std::time::Duration;
 
@@ -182,7 +181,7 @@ pub async fn watch_health(
     probe: &Probe,
     policy: HealthPolicy,
     mut set_healthy: impl FnMut(bool),
-) -> Infallible {
+) -> ! {
     let mut failures = 0_u32;
     loop {
         sleep(policy.period).await;
@@ -498,13 +497,13 @@ mod tests {
         };
         tokio::select! {
             () = expectations => {}
-            never = watching => match never {},
+            never = watching => never,
         }
     }
 
     async fn answer_http2(
         request: Request<hyper::body::Incoming>,
-    ) -> Result<http::Response<Full<Bytes>>, Infallible> {
+    ) -> Result<http::Response<Full<Bytes>>, !> {
         assert_eq!(request.version(), http::Version::HTTP_2);
         assert_eq!(request.uri().path(), "/health");
         Ok(http::Response::default())

@@ -1,7 +1,6 @@
 //! The [`Orchestrator`] trait, with the requests and errors of scaling.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 
@@ -67,10 +66,7 @@ pub trait Orchestrator: Send + Sync + 'static {
     }
 
     /// Passes the wishes of users to `handler`, and publishes its summaries, until it is dropped.
-    fn serve_wishes<'a>(
-        &'a self,
-        _handler: &'a dyn WishHandler,
-    ) -> OrchestratorFuture<'a, Infallible> {
+    fn serve_wishes<'a>(&'a self, _handler: &'a dyn WishHandler) -> OrchestratorFuture<'a, !> {
         Box::pin(std::future::pending())
     }
 

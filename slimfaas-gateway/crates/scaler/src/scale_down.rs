@@ -7,7 +7,6 @@
 mod victims;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -144,12 +143,12 @@ impl ScaleDown {
         tokio::select! {
             biased;
             result = self.orchestrator.scale(scaling) => result,
-            never = self.renew_cordon(scaling) => match never {},
+            never = self.renew_cordon(scaling) => never,
         }
     }
 
     /// Keeps the cordon in force, since a slow scale request may still remove its pods.
-    async fn renew_cordon(&self, scaling: &Scaling) -> Infallible {
+    async fn renew_cordon(&self, scaling: &Scaling) -> ! {
         loop {
             sleep(RENEW_INTERVAL).await;
             // The request cannot be withdrawn if a peer misses this.

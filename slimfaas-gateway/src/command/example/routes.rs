@@ -130,7 +130,7 @@ fn with_header(
 }
 
 fn with_type(content_type: &'static str, content: impl Into<Bytes>) -> ExampleResponse {
-    let body = Full::<Bytes>::new(content.into()).map_err(|never| match never {});
+    let body = Full::<Bytes>::new(content.into()).map_err(|never| never);
     let response: ExampleResponse = Response::new(body.boxed_unsync());
     let content_type = HeaderValue::from_static(content_type);
     with_header(response, header::CONTENT_TYPE, content_type)

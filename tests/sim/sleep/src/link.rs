@@ -1,7 +1,6 @@
 //! The connection of one process to the API server, with its faults. It outlives the process, since
 //! a request that was sent may still arrive.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -24,7 +23,7 @@ use crate::timeline::{Millis, PendingEvents, Timeline};
 /// The longest delay of a request. It exceeds the gateway's timeout.
 const DELAY_MAX: Millis = 12_000;
 
-type Chunk = Result<Frame<Bytes>, Infallible>;
+type Chunk = Result<Frame<Bytes>, !>;
 type LinkResponse = Response<StreamBody<UnboundedReceiver<Chunk>>>;
 type Responder = oneshot::Sender<LinkResponse>;
 

@@ -21,7 +21,7 @@ impl Api {
             tokio::select! {
                 biased;
                 () = end.signaled() => {}
-                never = self.orchestrator.serve_wishes(&*self) => match never {},
+                never = self.orchestrator.serve_wishes(&*self) => never,
             }
         })
     }

@@ -9,7 +9,6 @@ pub mod ledger;
 mod sample;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -81,8 +80,8 @@ impl History {
             tokio::select! {
                 biased;
                 () = end.signaled() => {}
-                never = self.keep_sampling(&*orchestrator) => match never {},
-                never = self.keep_saving(&*orchestrator) => match never {},
+                never = self.keep_sampling(&*orchestrator) => never,
+                never = self.keep_saving(&*orchestrator) => never,
             }
 
             if self.has_groups() {
@@ -94,7 +93,7 @@ impl History {
         })
     }
 
-    async fn keep_sampling(&self, orchestrator: &dyn Orchestrator) -> Infallible {
+    async fn keep_sampling(&self, orchestrator: &dyn Orchestrator) -> ! {
         loop {
             for _ in 0..SAMPLES_PER_TRIM {
                 self.sample_groups(orchestrator);
@@ -104,7 +103,7 @@ impl History {
         }
     }
 
-    async fn keep_saving(&self, orchestrator: &dyn Orchestrator) -> Infallible {
+    async fn keep_saving(&self, orchestrator: &dyn Orchestrator) -> ! {
         loop {
             let pause = if !self.has_groups() {
                 SAMPLE_INTERVAL

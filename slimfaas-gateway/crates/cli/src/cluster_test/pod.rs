@@ -4,7 +4,6 @@
 //! describes itself, and the client relays only for a port-forward, which RBAC protects.
 
 use std::cell::{Cell, RefCell};
-use std::convert::Infallible;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -127,7 +126,7 @@ async fn run_server(volume: Option<&Path>) -> Result<()> {
     tokio::select! {
         result = accept(&tcp, async |stream| server.serve_tcp(stream).await) => result,
         result = accept(&http, async |stream| server.serve_http(stream).await) => result,
-        never = server.run_heartbeat() => match never {},
+        never = server.run_heartbeat() => never,
     }
 }
 
@@ -155,7 +154,7 @@ impl TestServer {
         })
     }
 
-    async fn run_heartbeat(&self) -> Infallible {
+    async fn run_heartbeat(&self) -> ! {
         loop {
             sleep(HEARTBEAT_INTERVAL).await;
             self.record_heartbeat();
@@ -187,9 +186,7 @@ impl TestServer {
             if request.method() == Method::POST {
                 self.state.borrow_mut().posts += 1;
             }
-            future::ready(Ok::<_, Infallible>(Response::new(Full::new(
-                self.response(),
-            ))))
+            future::ready(Ok::<_, !>(Response::new(Full::new(self.response()))))
         });
 
         http1::Builder::new()

@@ -2,7 +2,6 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -41,7 +40,7 @@ impl<'a> CheckRunner<'a> {
     pub(super) async fn run(&self) {
         tokio::select! {
             () = self.run_all() => {}
-            never = self.print_progress() => match never {},
+            never = self.print_progress() => never,
         }
 
         let skipped = self.skip_remaining(SkipReason::Prerequisite);
@@ -117,7 +116,7 @@ impl<'a> CheckRunner<'a> {
         records.len() - finished
     }
 
-    async fn print_progress(&self) -> Infallible {
+    async fn print_progress(&self) -> ! {
         loop {
             sleep(PROGRESS_INTERVAL).await;
 

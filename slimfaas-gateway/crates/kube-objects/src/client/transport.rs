@@ -166,7 +166,6 @@ fn connections_for(target: &Uri) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     use hyper::body::Frame;
@@ -248,8 +247,8 @@ mod tests {
 
     async fn serve(tls: TlsAcceptor, socket: TcpStream, mut is_silent: watch::Receiver<bool>) {
         let service = hyper::service::service_fn(|_request| async {
-            let frames = futures::stream::pending::<Result<Frame<Bytes>, Infallible>>();
-            Ok::<_, Infallible>(Response::new(http_body_util::StreamBody::new(frames)))
+            let frames = futures::stream::pending::<Result<Frame<Bytes>, !>>();
+            Ok::<_, !>(Response::new(http_body_util::StreamBody::new(frames)))
         });
         let socket = TokioIo::new(tls.accept(socket).await.unwrap());
         let mut connection = hyper::server::conn::http2::Builder::new(TokioExecutor::new())

@@ -1,5 +1,3 @@
-use std::convert::Infallible;
-
 use k8s_openapi::api::core::v1::{ConfigMap, Pod};
 use kube::api::{Patch, PatchParams};
 use kube::client::Body;
@@ -19,7 +17,7 @@ fn scripted(script: Vec<(&'static str, u16, String)>) -> Client {
 
         let response = http::Response::builder().status(status);
         let response = response.body(Body::from(body.into_bytes())).unwrap();
-        std::future::ready(Ok::<_, Infallible>(response))
+        std::future::ready(Ok::<_, !>(response))
     });
     bounded(Client::new(server, "default"))
 }

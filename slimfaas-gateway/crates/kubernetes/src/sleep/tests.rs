@@ -1,6 +1,5 @@
 //! Checks the writes of sleep, and removes records through a stand-in for the API server.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use http::{Request, Response};
@@ -139,7 +138,7 @@ fn client_of(namespace: &Arc<Mutex<FakeNamespace>>) -> Client {
                     .respond(head.method.as_str(), head.uri.path(), &body);
 
             let answer = Body::from(answer.to_string().into_bytes());
-            Ok::<_, Infallible>(Response::builder().status(code).body(answer).unwrap())
+            Ok::<_, !>(Response::builder().status(code).body(answer).unwrap())
         }
     });
     Client::new(server, "shop")

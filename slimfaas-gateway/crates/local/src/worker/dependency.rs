@@ -1,6 +1,5 @@
 //! Runs an entry of `processes`: a dependency of functions that is not scaled, such as a database.
 
-use std::convert::Infallible;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::process::ExitStatus;
 use std::sync::Arc;
@@ -140,7 +139,7 @@ impl DependencyTask {
                 return DependencyEnd::Stopped;
             }
             wait_result = process.wait() => wait_result,
-            never = self.watch_readiness(port) => match never {},
+            never = self.watch_readiness(port) => never,
         };
 
         let status = status_text(&wait_result);
@@ -176,7 +175,7 @@ impl DependencyTask {
     }
 
     /// A process is ready when its port accepts connections, or without a port, when it runs.
-    async fn watch_readiness(&self, port: Option<u16>) -> Infallible {
+    async fn watch_readiness(&self, port: Option<u16>) -> ! {
         let failures = &self.orchestrator.process_failures;
         let mut is_restart = false;
         if let Some(failure) = failures.lock().get_mut(&self.name) {

@@ -1,6 +1,5 @@
 //! Probes one replica, and keeps the state of its pod up to date.
 
-use std::convert::Infallible;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -72,11 +71,7 @@ impl<'a> ReplicaProber<'a> {
     }
 
     /// Follows a process from its start on; returns only if it never becomes ready.
-    pub(super) async fn watch_process(
-        &self,
-        pid: Pid,
-        port: u16,
-    ) -> Result<Infallible, NeverReady> {
+    pub(super) async fn watch_process(&self, pid: Pid, port: u16) -> Result<!, NeverReady> {
         let address = self.wait_ready_on_loopback(port).await?;
         let address = self.ready_at.get_or_init(|| address);
         self.orchestrator
@@ -93,7 +88,7 @@ impl<'a> ReplicaProber<'a> {
     }
 
     /// Follows the server at a `debugUrl`, which may start at any time.
-    pub(super) async fn watch_external(&self, address: &Address) -> Infallible {
+    pub(super) async fn watch_external(&self, address: &Address) -> ! {
         self.set_state(PodState::Starting, address);
         while !self.passes(address, &self.probe).await {
             sleep(self.health.period).await;
@@ -137,12 +132,12 @@ impl<'a> ReplicaProber<'a> {
         tokio::select! {
             biased;
             ready = probe::wait_ready(address, &self.probe, policy) => ready,
-            never = self.keep_diagnosing(address) => match never {},
+            never = self.keep_diagnosing(address) => never,
         }
     }
 
     /// Keeps recording why the health check of a starting replica fails, and logs the first reason.
-    async fn keep_diagnosing(&self, address: &Address) -> Infallible {
+    async fn keep_diagnosing(&self, address: &Address) -> ! {
         let began = clock::now();
         let mut is_logged = false;
         loop {
@@ -184,7 +179,7 @@ impl<'a> ReplicaProber<'a> {
     }
 
     /// Follows the health of a replica that has been ready.
-    async fn watch_health(&self, address: &Address) -> Infallible {
+    async fn watch_health(&self, address: &Address) -> ! {
         let policy = HealthPolicy {
             period: self.health.period,
             timeout: self.health.timeout,

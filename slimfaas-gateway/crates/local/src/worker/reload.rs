@@ -1,7 +1,6 @@
 //! Applies changes of the manifest's files, and restarts functions whose watched files change.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::path::Path;
 
 use futures::future::join_all;
@@ -12,10 +11,7 @@ use crate::supervisor::LocalOrchestrator;
 use crate::watch::{FileWatch, WatchPattern};
 
 /// Follows the files for as long as it is polled.
-pub(super) async fn run(
-    orchestrator: &LocalOrchestrator,
-    reload: Option<&ManifestReload>,
-) -> Infallible {
+pub(super) async fn run(orchestrator: &LocalOrchestrator, reload: Option<&ManifestReload>) -> ! {
     let mut sources = BTreeMap::new();
     update_watches(&mut sources, &orchestrator.manifest());
     let Some(reload) = reload else {
@@ -55,7 +51,7 @@ fn update_watches(watches: &mut BTreeMap<String, FileWatch>, manifest: &Manifest
 async fn restart_on_changes(
     orchestrator: &LocalOrchestrator,
     watches: &mut BTreeMap<String, FileWatch>,
-) -> Infallible {
+) -> ! {
     let restarts = watches
         .iter_mut()
         .map(|(name, watch)| restart_on_change(orchestrator, name, watch));
@@ -69,7 +65,7 @@ async fn restart_on_change(
     orchestrator: &LocalOrchestrator,
     name: &str,
     watch: &mut FileWatch,
-) -> Infallible {
+) -> ! {
     loop {
         watch.changed().await;
         let has_replicas = orchestrator.restart(&FunctionId::new(orchestrator.namespace(), name));

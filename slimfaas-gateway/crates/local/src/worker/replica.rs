@@ -47,7 +47,7 @@ pub(super) async fn run(orchestrator: Arc<LocalOrchestrator>, replica: Replica) 
             let prober = ReplicaProber::new(&orchestrator, &replica, Placeholders::default());
             tokio::select! {
                 () = replica.stopped() => {}
-                never = prober.watch_external(address) => match never {},
+                never = prober.watch_external(address) => never,
             }
         }
     }

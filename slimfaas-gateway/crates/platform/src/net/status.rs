@@ -4,7 +4,6 @@
 //! therefore closes a connection of its largest client, so that no probe waits in the accept queue.
 
 use std::cmp::Reverse;
-use std::convert::Infallible;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -38,7 +37,7 @@ pub async fn serve(
 ) {
     let service = service_fn(move |request: Request<_>| {
         let (status, text) = handler(request.uri().path());
-        std::future::ready(Ok::<_, Infallible>(text_response(status, text)))
+        std::future::ready(Ok::<_, !>(text_response(status, text)))
     });
     let mut server = http1::Builder::new();
     server

@@ -1,6 +1,5 @@
 //! Accepts the connections of one port, and serves each until it ends or times out.
 
-use std::convert::Infallible;
 use std::error::Error;
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -248,7 +247,7 @@ async fn serve_http(
             request,
             stream,
         ))
-        .map(Ok::<_, Infallible>)
+        .map(Ok::<_, !>)
     });
 
     // The filter uses tokio's I/O traits, while the stream and the server use hyper's.

@@ -5,7 +5,6 @@
 //!   up from then on, so a crash loop wakes its group only once.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -110,7 +109,7 @@ pub(super) fn renew_wait(connection: &Connection, target: &FunctionId) -> WaitVe
 }
 
 /// Reports the relayed connection of a member for the stop order, since agents see only the gateway.
-pub(super) async fn report_relay(connection: &Connection, target: &FunctionId) -> Infallible {
+pub(super) async fn report_relay(connection: &Connection, target: &FunctionId) -> ! {
     loop {
         if let Caller::Pod { workload, .. } = connection.presumed_caller() {
             let wait = WorkloadWait {

@@ -2,7 +2,6 @@
 //! direct connections. The scaler decides which of these calls count during `OnClick`. Those of
 //! members order the stop of their group.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -133,7 +132,7 @@ fn member_that_stops(connection: &Connection, target: &Function) -> Option<Funct
 }
 
 /// Records a call for as long as it lasts, also for gateways that start meanwhile.
-pub(super) async fn keep_recording(connection: &Connection, target: &Function) -> Infallible {
+pub(super) async fn keep_recording(connection: &Connection, target: &Function) -> ! {
     let deadline = clock::now() + IDENTIFY_TIMEOUT;
     let mut caller = identify(connection, target);
     while matches!(caller, CallerKind::Unidentified) && clock::now() < deadline {
@@ -147,7 +146,7 @@ pub(super) async fn keep_recording(connection: &Connection, target: &Function) -
         caller = identify(connection, target);
     }
     let CallerKind::Workload(caller) = caller else {
-        std::future::pending::<Infallible>().await
+        std::future::pending::<!>().await
     };
 
     loop {

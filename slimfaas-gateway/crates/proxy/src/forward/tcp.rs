@@ -145,7 +145,7 @@ pub(crate) async fn relay(
         result = connect_and_copy(&mut client, authorized, slot_use, &mut outcome) => result,
         // Closing the tunnel at the drain deadline is not a failure.
         () = drain.forced() => Ok(ClosedTunnel { copy_result: Ok(()) }),
-        never = record_once_identified(waking) => match never {},
+        never = record_once_identified(waking) => never,
     };
 
     match result {
@@ -213,11 +213,11 @@ async fn connect_and_copy(
             outcome.attribute_without_waking(&function);
             tokio::select! {
                 biased; // even the shortest connection is reported
-                never = held_caller::report_relay(&connection, &function.id) => match never {},
+                never = held_caller::report_relay(&connection, &function.id) => never,
                 copied = &mut copying => copied,
             }
         }
-        never = recent_caller::keep_recording(&connection, &function) => match never {},
+        never = recent_caller::keep_recording(&connection, &function) => never,
         copied = &mut copying => copied,
     };
     Ok(ClosedTunnel {

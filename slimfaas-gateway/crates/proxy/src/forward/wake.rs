@@ -123,7 +123,7 @@ pub(super) async fn wait_as_caller(
 
     tokio::select! {
         biased; // the scaler must know the caller before the wake, and an endpoint ends any wait
-        never = recent_caller::keep_recording(connection, function) => match never {},
+        never = recent_caller::keep_recording(connection, function) => never,
         result = wait(gateway, function, policy, has_roles.then_some(connection)) => result,
         () = held_caller::until_circular(connection, &function.id) => Err(Rejection::CircularWait),
     }

@@ -1,7 +1,5 @@
 //! Describes the request that wakes a function, so that its owner can find a monitor or a crawler.
 
-use std::convert::Infallible;
-
 use http::Method;
 use slimfaas_model::access::caller::Caller;
 use slimfaas_model::example::describe_request;
@@ -87,7 +85,7 @@ impl Drop for WakingConnection<'_> {
 /// Records a waking connection once its client is known. A new pod, such as that of `kubectl run`,
 /// connects before the kubelet has reported its address. A much later lookup could find another
 /// tenant's pod that has reused the address.
-pub(super) async fn record_once_identified(waking: Option<WakingConnection<'_>>) -> Infallible {
+pub(super) async fn record_once_identified(waking: Option<WakingConnection<'_>>) -> ! {
     if let Some(waking) = waking {
         let deadline = clock::now() + IDENTIFY_TIMEOUT;
         while waking.client_name().is_none() && clock::now() < deadline {

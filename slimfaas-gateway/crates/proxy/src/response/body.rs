@@ -173,9 +173,7 @@ impl HttpBody for Body {
     ) -> Poll<Option<Result<Frame<Bytes>, ResponseFault>>> {
         let this = self.get_mut();
         let polled = match &mut this.kind {
-            BodyKind::Full(full) => Pin::new(full)
-                .poll_frame(cx)
-                .map_err(|never| match never {}),
+            BodyKind::Full(full) => Pin::new(full).poll_frame(cx).map_err(|never| never),
             BodyKind::Function(body) => body.poll_frame(cx),
             BodyKind::Chunks(chunks) => chunks.poll_next(cx).map_ok(Frame::data),
         };

@@ -1,6 +1,5 @@
 //! openraft's calls to its peers.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -289,7 +288,7 @@ impl RaftNetworkV2<Types> for PeerConnection {
         tokio::select! {
             biased;
             closed = cancel => Err(StreamingError::Closed(closed)),
-            never = self.retain_log_after(snapshot.meta.last_log_id) => match never {},
+            never = self.retain_log_after(snapshot.meta.last_log_id) => never,
             sent = self.send_snapshot(vote, snapshot) => match sent {
                 Ok(vote) => Ok(SnapshotResponse::new(vote)),
                 Err(error) => Err(unreachable(error).into()),
@@ -369,7 +368,7 @@ impl PeerConnection {
     }
 
     /// Keeps the entries that follow a snapshot in the log, for as long as the peer answers polls.
-    async fn retain_log_after(&self, last: Option<LogId>) -> Infallible {
+    async fn retain_log_after(&self, last: Option<LogId>) -> ! {
         loop {
             if self.network.is_responsive(self.node) {
                 self.record_progress(last);

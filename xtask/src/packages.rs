@@ -100,7 +100,7 @@ pub fn build_go(
 ) -> Result<()> {
     ensure!(
         find("go").is_some(),
-        "go is not installed: get version 1.26 or newer from go.dev/dl"
+        "go is not installed: get version 1.27 or newer from go.dev/dl"
     );
 
     // Debug info takes time to compile and link, and Go's stack traces do not need it. All binaries

@@ -61,19 +61,13 @@ const BINARIES: &[(&str, &str)] = &[
     ("g++", "g++"),
     ("haproxy", "haproxy"),
     ("ip", "iproute2"),
-    ("java", "default-jre-headless"),
     ("make", "make"),
-    ("mvn", "maven"),
     ("nft", "nftables"),
     ("mkfs.ext4", "e2fsprogs"),
     ("mount", "mount"),
     ("nginx", "nginx"),
-    ("node", "nodejs"),
-    ("npm", "npm"),
-    ("pip3", "python3-pip"),
     ("pkg-config", "pkg-config"),
     ("promtool", "prometheus"),
-    ("python3", "python3"),
     ("sidekiq", "ruby-sidekiq"),
     ("ssh", "openssh-client"),
     ("sysctl", "procps"),
@@ -105,13 +99,10 @@ const NOT_IN_PRESUBMIT: &[&str] = &[
     "haproxy",
     "hikari",
     "historycheck",
-    "java",
     "kafka",
     "libfaketime",
     "mongod",
-    "mvn",
     "nginx",
-    "npm",
     "postgres",
     "promqlcheck",
     "python-applications",
@@ -290,7 +281,7 @@ fn install_axe(script: &Path) -> Result<()> {
 /// Downloads the dependencies in the `pom.xml` of the tool `name` into an empty directory, and
 /// returns that directory.
 fn download_jars(name: &str) -> Result<PathBuf> {
-    const COPY: &str = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies";
+    const COPY: &str = "org.apache.maven.plugins:maven-dependency-plugin:3.11.0:copy-dependencies";
     let jars = dir()?.join(format!("{name}.jars"));
     if jars.is_dir() {
         fs::remove_dir_all(&jars)?;
@@ -311,9 +302,8 @@ fn install_hikari(binary: &Path) -> Result<()> {
     let jars = download_jars("hikari")?;
     let class_path = format!("{0}:{0}/*", jars.display());
 
-    // Debian's runtime has the compiler's module, but no `javac`.
-    run(Command::new("java")
-        .args(["-cp", &class_path, "com.sun.tools.javac.Main", "-d"])
+    run(Command::new("javac")
+        .args(["-cp", &class_path, "-d"])
         .arg(&jars)
         .arg(repository().join("xtask/tools/hikari/Entries.java")))?;
 
@@ -327,7 +317,8 @@ fn install_kafka(binary: &Path) -> Result<()> {
     let jars = download_jars("kafka")?;
     let logging = "-Dorg.slf4j.simpleLogger.defaultLogLevel=${KAFKA_LOG_LEVEL:-off}";
     let script = format!(
-        "#!/bin/sh\nexec java {logging} $KAFKA_OPTS -cp '{}/*' \"$@\"\n",
+        "#!/bin/sh\nexec java --enable-native-access=ALL-UNNAMED {logging} \
+         $KAFKA_OPTS -cp '{}/*' \"$@\"\n",
         jars.display()
     );
     write_executable(binary, &script)

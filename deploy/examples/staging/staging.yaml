@@ -21,7 +21,7 @@ spec:
     spec:
       containers:
         - name: web
-          image: python:3.13-slim
+          image: python:3.15-slim
           command: [python3, -u, /app/web.py]
           ports: [{name: http, containerPort: 8080}]
           readinessProbe: {tcpSocket: {port: http}, periodSeconds: 2, timeoutSeconds: 10}
@@ -40,7 +40,7 @@ spec:
     spec:
       containers:
         - name: worker
-          image: python:3.13-slim
+          image: python:3.15-slim
           command: [python3, -u, /app/worker.py]
           resources: {requests: {cpu: 50m, memory: 32Mi}}
           volumeMounts: [{name: code, mountPath: /app}]

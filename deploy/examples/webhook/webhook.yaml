@@ -24,7 +24,7 @@ spec:
     spec:
       containers:
         - name: builder
-          image: python:3.13-slim
+          image: python:3.15-slim
           command: [python3, -u, /app/builder.py]
           ports: [{name: http, containerPort: 8080}]
           readinessProbe: {tcpSocket: {port: http}, periodSeconds: 2, timeoutSeconds: 10}

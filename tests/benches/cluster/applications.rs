@@ -44,10 +44,11 @@ fn applications() -> Result<Vec<(&'static str, Vec<String>)>> {
                   def app(_, start):\n start('200 OK', []); return [b'[]']\n\
                   make('', 8080, app).serve_forever()";
     let fileserver = tools::find("fileserver")?.display().to_string();
+    let java = tools::find("java")?.canonicalize()?.display().to_string();
     let jar = spring()?.display().to_string();
 
     Ok(vec![
-        ("spring-boot", words(&["/usr/bin/java", "-jar", &jar])),
+        ("spring-boot", words(&[&java, "-jar", &jar])),
         ("node", words(&["/usr/bin/node", "-e", node])),
         ("python", words(&["/usr/bin/python3", "-c", python])),
         ("go", words(&[&fileserver, ":8080", "/etc/ssl"])),

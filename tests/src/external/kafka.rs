@@ -189,7 +189,7 @@ impl Broker {
         let arguments = format!(
             "--topic {topic} --num-records {count} --record-size 10 --throughput -1 \
              --transactional-id tests --transaction-duration-ms 600000 \
-             --producer-props bootstrap.servers={}",
+             --command-property bootstrap.servers={}",
             self.address
         );
         let arguments: Vec<&str> = arguments.split(' ').collect();
@@ -203,7 +203,7 @@ impl Broker {
         command
             .arg("org.apache.kafka.tools.ConsoleProducer")
             .args(["--bootstrap-server", &self.address.to_string()])
-            .args(["--topic", topic, "--property", "parse.key=true"])
+            .args(["--topic", topic, "--reader-property", "parse.key=true"])
             .args(["--request-required-acks", "all"])
             .args(["--message-send-max-retries", "1000000", "--timeout", "20"])
             .args(more);
@@ -249,7 +249,7 @@ impl Broker {
         let mut arguments = vec!["--alter", "--add-config", &secret];
         arguments.extend(["--entity-type", "users", "--entity-name", user]);
 
-        self.admin_tool("kafka.admin.ConfigCommand", &arguments)?;
+        self.admin_tool("org.apache.kafka.tools.ConfigCommand", &arguments)?;
         Ok(())
     }
 

@@ -41,7 +41,7 @@ impl DiskFault {
         let library = cluster.dir.join("disk_faults.so");
         let mut command = Command::new("cc");
         command
-            .args(["-shared", "-fPIC", SOURCE, "-o"])
+            .args(["-std=c23", "-shared", "-fPIC", SOURCE, "-o"])
             .arg(&library);
         let (succeeded, output) = run("cc", &mut command, COMPILE_TIMEOUT, &cluster.dir)?;
         ensure!(succeeded, "failed to compile {SOURCE}: {output}");

@@ -29,7 +29,7 @@ fn records_arrive_as_cloud_events() -> Result<()> {
     let called = "Topic=orders ConsumerGroupId=a FunctionName=shop Deliver=Async Path=/in?x=1 EventType=com.example.order";
     let published = "Topic=orders ConsumerGroupId=b EventName=paid Deliver=Event";
     let _connector = connector(&broker, &gateway, &[called, published])?;
-    let mut producer = broker.producer("orders", &["--property", "parse.headers=true"])?;
+    let mut producer = broker.producer("orders", &["--reader-property", "parse.headers=true"])?;
     producer.write("shop:1,content-type:text/plain\tkey 1", "plain")?;
     producer.write(
         "ce_id:7,ce_source:/s,ce_type:paid,ce_specversion:1.0\tkey2",

@@ -37,7 +37,7 @@ fn memory_is_bounded_while_the_function_hangs() -> Result<()> {
     ];
     broker.tool(
         "org.apache.kafka.tools.ProducerPerformance",
-        &[&produce[..], &["--producer-props", &bootstrap]].concat(),
+        &[&produce[..], &["--command-property", &bootstrap]].concat(),
     )?;
 
     let backend = Backend::start(|_| {
@@ -90,7 +90,7 @@ fn the_read_ahead_of_compressed_records_is_bounded() -> Result<()> {
 
     let arguments = format!(
         "--topic orders --num-records 200000 --payload-file {} --throughput -1 \
-         --producer-props bootstrap.servers={} compression.type=zstd linger.ms=100",
+         --command-property bootstrap.servers={} compression.type=zstd linger.ms=100",
         payloads.display(),
         broker.address
     );

@@ -139,7 +139,7 @@ fn a_record_that_needs_too_much_memory_waits_in_kafka() -> Result<()> {
         broker.address
     );
     let arguments: Vec<&str> = arguments.split(' ').collect();
-    broker.tool("kafka.admin.ConfigCommand", &arguments)?;
+    broker.tool("org.apache.kafka.tools.ConfigCommand", &arguments)?;
 
     let oversized = RawRecord::new(vec![0; 65 << 20]);
     let records = [RawRecord::new("before"), oversized, RawRecord::new("after")];

@@ -1,3 +1,3 @@
 module slimfaas.local/fileserver
 
-go 1.24
+go 1.27

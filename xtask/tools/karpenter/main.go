@@ -41,5 +41,6 @@ func main() {
 		nodes,
 		state.NewCluster(op.Clock, op.GetClient(), decorated),
 		op.InstanceTypeStore,
+		op.PredictionStore,
 	)...).Start(ctx)
 }

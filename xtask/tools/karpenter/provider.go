@@ -172,8 +172,12 @@ func (p *provider) GetSupportedNodeClasses() []status.Object {
 	return []status.Object{&kwok.KWOKNodeClass{}}
 }
 
-func (p *provider) IsDrifted(context.Context, *v1.NodeClaim) (cloudprovider.DriftReason, error) {
-	return "", nil
+func (p *provider) GetDriftStatus(context.Context, *v1.NodeClaim) (cloudprovider.DriftStatus, error) {
+	return cloudprovider.NotDrifted, nil
+}
+
+func (p *provider) Reboot(context.Context, *v1.NodeClaim, string, v1.DisruptionReason) error {
+	return cloudprovider.NewNodeRebootNotImplementedError()
 }
 
 func (p *provider) RepairPolicies() []cloudprovider.RepairPolicy {

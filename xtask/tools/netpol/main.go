@@ -13,8 +13,10 @@ import (
 	"github.com/cloudnativelabs/kube-router/v2/pkg/controllers/netpol"
 	"github.com/cloudnativelabs/kube-router/v2/pkg/healthcheck"
 	"github.com/cloudnativelabs/kube-router/v2/pkg/options"
+	"github.com/cloudnativelabs/kube-router/v2/pkg/svcip"
 	"k8s.io/client-go/informers"
 	"k8s.io/client-go/kubernetes"
+	"k8s.io/client-go/tools/cache"
 	"k8s.io/client-go/tools/clientcmd"
 )
 
@@ -24,6 +26,15 @@ func must[T any](value T, err error) T {
 	}
 	return value
 }
+
+// watches implements netpol.Informers.
+type watches struct {
+	pods, namespaces, policies cache.SharedIndexInformer
+}
+
+func (w watches) Pods() cache.SharedIndexInformer            { return w.pods }
+func (w watches) Namespaces() cache.SharedIndexInformer      { return w.namespaces }
+func (w watches) NetworkPolicies() cache.SharedIndexInformer { return w.policies }
 
 func main() {
 	if len(os.Args) != 4 {
@@ -35,11 +46,14 @@ func main() {
 	config.EnableIPv4 = true
 	config.HostnameOverride = os.Args[2]
 	config.ClusterIPCIDRs = []string{os.Args[3]}
+	ranges := must(svcip.NewValidator(svcip.Config{ClusterIPCIDRs: config.ClusterIPCIDRs, EnableIPv4: true}))
 
 	factory := informers.NewSharedInformerFactory(client, 0)
-	pods := factory.Core().V1().Pods().Informer()
-	namespaces := factory.Core().V1().Namespaces().Informer()
-	policies := factory.Networking().V1().NetworkPolicies().Informer()
+	watched := watches{
+		pods:       factory.Core().V1().Pods().Informer(),
+		namespaces: factory.Core().V1().Namespaces().Informer(),
+		policies:   factory.Networking().V1().NetworkPolicies().Informer(),
+	}
 	never := make(chan struct{})
 	factory.Start(never)
 	factory.WaitForCacheSync(never)
@@ -49,10 +63,7 @@ func main() {
 		log.Fatal(err)
 	}
 	controller := must(netpol.NewNetworkPolicyController(
-		client, config, pods, policies, namespaces, &sync.Mutex{}, iptables, ipsets))
-	must(pods.AddEventHandler(controller.PodEventHandler))
-	must(namespaces.AddEventHandler(controller.NamespaceEventHandler))
-	must(policies.AddEventHandler(controller.NetworkPolicyEventHandler))
+		client, config, watched, &sync.Mutex{}, nil, iptables, ipsets, ranges, nil))
 
 	// The controller blocks unless its heartbeats are received.
 	heartbeats := make(chan *healthcheck.ControllerHeartbeat)

@@ -92,7 +92,7 @@ impl Mount {
             };
             if let Ok(url) = std::str::from_utf8(value.as_bytes())
                 && let Some(public) = self.public_url(url, replica)
-                && let Ok(public) = HeaderValue::try_from(public)
+                && let Ok(public) = HeaderValue::from_bytes(public.as_bytes())
             {
                 *value = public;
             }
@@ -362,6 +362,17 @@ mod tests {
             ("http://[::1]:5000/a", Some("/a")),
         ];
         check("", false, &replica("127.0.0.1:5000", None), &local);
+    }
+
+    #[test]
+    fn a_location_with_utf_8_is_rewritten() {
+        let location = HeaderValue::from_bytes("http://10.0.0.7:8080/café".as_bytes()).unwrap();
+        let mut headers = HeaderMap::from_iter([(header::LOCATION, location)]);
+
+        let mount = Mount::new("/function/app", None, false);
+        mount.relocate(&mut headers, &replica("10.0.0.7:8080", None));
+
+        assert_eq!(headers[header::LOCATION], "/function/app/café");
     }
 
     #[test]

@@ -51,7 +51,7 @@ fn read(
 
     let options = serde_saphyr::options! {
         // Any number of functions may share one anchor. The limit of nodes stops alias bombs.
-        budget: serde_saphyr::budget! { enforce_alias_anchor_ratio: false },
+        budget: serde_saphyr::budget! { enforce_alias_anchor_ratio: false, max_nodes: 250_000 },
     };
     let mut expectation = None;
     let root = ValueReader {

@@ -5,7 +5,6 @@ mod toolchain;
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use anyhow::{Context, Result};
 use clap::Args;
@@ -97,7 +96,8 @@ pub fn build() -> Result<PathBuf> {
 /// Strips debug information, which is ten times the size of the rest. BTF is kept.
 fn strip(toolchain: &Toolchain, built: &Path, object: &Path) -> Result<()> {
     let partial = object.with_extension("partial");
-    run(Command::new(&toolchain.objcopy)
+    run(toolchain
+        .objcopy()
         .arg("--strip-debug")
         .arg(built)
         .arg(&partial))?;

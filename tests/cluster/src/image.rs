@@ -106,7 +106,7 @@ impl ImageName {
 
 pub(crate) struct TestImages {
     pub(crate) archives: Vec<PathBuf>,
-    /// Why the agent's image could not be built, for example without a toolchain for eBPF programs.
+    /// Why the agent's image could not be built.
     pub(crate) no_agent: Option<String>,
 }
 

@@ -18,8 +18,10 @@ const LINKER_VERSION: &str = "0.13.0";
 const LLVM_LIBRARY: &str = "libLLVM.so.";
 
 pub(super) struct Toolchain {
-    pub(super) linker: PathBuf,
-    pub(super) objcopy: PathBuf,
+    linker: PathBuf,
+    objcopy: PathBuf,
+    /// The directory of rustc's LLVM.
+    libraries: PathBuf,
 }
 
 impl Toolchain {
@@ -32,9 +34,11 @@ impl Toolchain {
         }
 
         let host_tools = rustc_path("target-libdir")?.with_file_name("bin");
+        let libraries = sysroot.join("lib");
         Ok(Self {
-            linker: install_linker(&sysroot.join("lib"))?,
+            linker: install_linker(&libraries)?,
             objcopy: host_tools.join("rust-objcopy"),
+            libraries,
         })
     }
 
@@ -45,6 +49,13 @@ impl Toolchain {
             // Lets a stable release use unstable features.
             .env("RUSTC_BOOTSTRAP", "1")
             .env("CARGO_TARGET_BPFEL_UNKNOWN_NONE_LINKER", &self.linker);
+        command
+    }
+
+    /// Returns a command for LLVM's `objcopy`.
+    pub(super) fn objcopy(&self) -> Command {
+        let mut command = Command::new(&self.objcopy);
+        command.env("LD_LIBRARY_PATH", &self.libraries);
         command
     }
 }

@@ -984,7 +984,6 @@ fn ignore_status<T>(code: u16, result: kube::Result<T>) -> kube::Result<()> {
 
 #[cfg(test)]
 mod tests {
-
     use kube::client::Body;
     use serde_json::json;
     use slimfaas_config::url_template::UrlTemplates;

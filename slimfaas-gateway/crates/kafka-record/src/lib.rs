@@ -207,19 +207,20 @@ fn encoded_size(header: &RecordHeader) -> usize {
 
 /// Adds each header under a standard name, as `Kafka-Header-…`, or as an entry of `Kafka-Headers`.
 fn add_record_headers(headers: &mut HeaderMap, fitting: &[&RecordHeader], mapping: Mapping) {
-    let is_binary_event = mapping == Mapping::Full
-        && fitting
-            .iter()
-            .any(|header| header.name.eq_ignore_ascii_case(b"ce_specversion"));
+    let has_version = fitting.iter().any(|header| {
+        header.name.eq_ignore_ascii_case(b"ce_specversion") && header.value.is_some()
+    });
+    let is_binary_event = mapping == Mapping::Full && has_version;
     let mut lines = 0;
 
     // Of repeated headers the last one gets the standard name, as with Kafka's `lastHeader`.
+    // The version always gets its line, or generated attributes would replace the record's own.
     let mut ordinary = Vec::new();
     for header in fitting.iter().rev() {
         if let Some((name, value)) = standard_line(header, mapping)
             && (is_binary_event || !name.as_str().starts_with("ce-"))
             && !headers.contains_key(&name)
-            && lines < LINES_MAX
+            && (lines < LINES_MAX || name == "ce-specversion")
         {
             headers.insert(name, value);
             lines += 1;
@@ -475,6 +476,25 @@ mod tests {
             &["ce-id: orders/2/5/abababababababab"],
         );
         check(&incomplete, "kafka-header", &["kafka-header-ce_id: 7"]);
+    }
+
+    #[test]
+    fn a_null_version_makes_no_cloud_event() {
+        let mut record = record(&[(b"ce_specversion", b""), (b"ce_id", b"7")]);
+        record.headers[0].value = None;
+
+        check(&record, "kafka-header-", &["kafka-header-ce_id: 7"]);
+    }
+
+    #[test]
+    fn a_cloud_event_with_too_many_attributes_keeps_its_own() {
+        let names = (0..LINES_MAX).map(|number| format!("ce_a{number}"));
+        let names: Vec<String> = names.collect();
+        let mut headers = vec![(&b"ce_specversion"[..], &b"1.0"[..])];
+        headers.extend(names.iter().map(|name| (name.as_bytes(), &b"1"[..])));
+        headers.push((b"ce_id", b"7"));
+
+        check(&record(&headers), "ce-id", &["ce-id: 7"]);
     }
 
     #[test]

@@ -26,7 +26,7 @@ const FRAGMENTS_MAX: u8 = 4;
 
 /// A client's preface, the size of a frame header in bytes, frame types and a flag (RFC 9113 §3.4,
 /// §4.1, §6).
-const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const FRAME_HEADER_BYTES: usize = 9;
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
@@ -145,7 +145,14 @@ struct FrameScanner {
 }
 
 impl FrameScanner {
-    fn scan(&mut self, input: &[u8], has_pressure: fn() -> bool) -> Result<(), LimitExceeded> {
+    fn scan(&mut self, mut input: &[u8], has_pressure: fn() -> bool) -> Result<(), LimitExceeded> {
+        // hyper also recognizes a preface after empty lines.
+        while self.preface.len() == PREFACE.len()
+            && let [b'\r' | b'\n', rest @ ..] = input
+        {
+            input = rest;
+        }
+
         let (start, mut input) = input.split_at(self.preface.len().min(input.len()));
         let Some(preface) = self.preface.strip_prefix(start) else {
             self.is_http1 = true;
@@ -252,6 +259,19 @@ mod tests {
             (3, 200, Ok(())),
         ] {
             check(&frame(HEADERS, stream).repeat(frames), || false, expected);
+        }
+    }
+
+    #[test]
+    fn empty_lines_before_the_preface_evade_no_limit() {
+        let input = [b"\r\n\n", PREFACE, &frame(HEADERS, 1).repeat(101)].concat();
+        for piece in [1, usize::MAX] {
+            let mut scanner = LimitedHttp2::from_client(()).frames;
+
+            let scanned = input
+                .chunks(piece)
+                .try_for_each(|piece| scanner.scan(piece, || false));
+            assert_eq!(scanned, Err(LimitExceeded::Heads));
         }
     }
 

@@ -109,6 +109,23 @@ fn a_body_at_the_rate_passes() -> Result<()> {
 }
 
 #[test]
+fn the_preface_of_http2_may_arrive_in_pieces() -> Result<()> {
+    const SETTINGS: u8 = 4;
+    let (gateway, _backend) = start(&[])?;
+    let mut connection = Connection::open(gateway.address)?;
+    connection.stream().set_nodelay(true)?;
+
+    for piece in ["P", "RI * HTTP/2.0\r\n", "\r\nSM", "\r\n\r\n"] {
+        connection.send(piece)?;
+        std::thread::sleep(Duration::from_millis(50));
+    }
+
+    let frame_header = connection.bytes(9)?;
+    assert_eq!(frame_header[3], SETTINGS);
+    Ok(())
+}
+
+#[test]
 fn slow_first_bytes_time_out() -> Result<()> {
     let (gateway, backend) = start(&[("SlimFaas__Limits__HeadersTimeoutSeconds", "1")])?;
     // The beginning of what could be HTTP/2, then of what could be anything, then nothing at all.

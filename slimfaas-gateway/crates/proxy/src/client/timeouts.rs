@@ -20,6 +20,7 @@ use slimfaas_platform::net::{TcpStream, socket_options};
 use tokio::io::AsyncRead as _;
 use tokio::time::Sleep;
 
+use crate::wire::h2_limits::PREFACE;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ClientTimeouts {
     /// Maximum time from the first byte of a request, or from accept, to the end of its head.
@@ -268,17 +269,22 @@ impl ClientStream {
         Ok(())
     }
 
-    /// Reads the first bytes into a separate buffer, since hyper asks for fewer than the check
-    /// needs.
+    /// Reads the first bytes into a separate buffer. Waits for the rest of a partial HTTP/2 preface,
+    /// which hyper would reject as an invalid HTTP/1 request.
     fn poll_begin(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let mut bytes = [0; PREFACE_BYTES];
-        let mut first = ReadBuf::new(&mut bytes);
-        ready!(Pin::new(&mut self.stream).poll_read(cx, first.unfilled()))?;
-        self.is_begun = true;
-        if is_not_http(first.filled()) {
+        while !self.is_begun {
+            let mut bytes = [0; PREFACE_BYTES];
+            let mut read = ReadBuf::new(&mut bytes);
+            ready!(Pin::new(&mut self.stream).poll_read(cx, read.unfilled()))?;
+            self.ahead = [&self.ahead, read.filled()].concat().into();
+
+            let is_partial = self.ahead.len() < PREFACE.len() && PREFACE.starts_with(&self.ahead);
+            self.is_begun = !is_partial || read.filled().is_empty();
+        }
+
+        if is_not_http(&self.ahead) {
             self.is_over = true;
-        } else {
-            self.ahead = Bytes::copy_from_slice(first.filled());
+            self.ahead.clear();
         }
         Poll::Ready(Ok(()))
     }

@@ -293,11 +293,7 @@ fn a_response_with_ambiguous_framing_reaches_no_client() -> Result<()> {
         "Transfer-Encoding: chunked\r\nTransfer-Encoding: chunked",
     ];
     // Only the first kind of response needs these headers to find its end.
-    const STARTS: [&str; 3] = [
-        "200 OK",
-        "304 Not Modified",
-        "200 OK\r\nTransfer-Encoding: chunked",
-    ];
+    const STARTS: [&str; 2] = ["200 OK", "304 Not Modified"];
 
     let responses: Vec<String> = STARTS
         .iter()
@@ -315,6 +311,43 @@ fn a_response_with_ambiguous_framing_reaches_no_client() -> Result<()> {
     for (number, response) in responses.iter().enumerate() {
         let answer = gateway.get(format!("/function/f/{number}"))?;
         assert_eq!(answer.status, 503, "{response:?}");
+    }
+    Ok(())
+}
+
+/// The chunks decide where the response ends (RFC 9112 §6.3), unless their coding is ambiguous too.
+#[test]
+fn a_chunked_response_loses_any_length() -> Result<()> {
+    const CASES: [(&str, u16); 8] = [
+        ("Content-Length: 0\r\nContent-Length: 6", 200),
+        ("Content-Length: 0, 6", 200),
+        ("Content-Length: 0,", 200),
+        ("Content-Length: +0", 200),
+        ("Content-Length: 99999999999999999999", 200),
+        ("Transfer-Encoding: gzip", 503),
+        ("Transfer-Encoding: gzip, chunked", 503),
+        (
+            "Transfer-Encoding: chunked\r\nTransfer-Encoding: chunked",
+            503,
+        ),
+    ];
+    let backend = Backend::start(|request| {
+        let number: usize = request.target()[1..].parse().expect("a number");
+        let (framing, _) = CASES[number];
+        keep(&format!(
+            "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n{framing}\r\n\r\n\
+             5\r\nhello\r\n0\r\n\r\n"
+        ))
+    })?;
+    let gateway = Fixed::at(backend.address).start()?;
+
+    for (number, (framing, status)) in CASES.into_iter().enumerate() {
+        let answer = gateway.get(format!("/function/f/{number}"))?;
+        assert_eq!(answer.status, status, "{framing:?}");
+        if status == 200 {
+            assert_eq!(answer.header("content-length"), None, "{framing:?}");
+            assert_eq!(answer.text(), "hello", "{framing:?}");
+        }
     }
     Ok(())
 }

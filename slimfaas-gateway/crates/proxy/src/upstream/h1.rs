@@ -154,7 +154,7 @@ fn accept(
     let framing = Framing::of(&response.headers)?;
 
     // After a response of HTTP/1.0, hyper would use that version, and omit chunked bodies.
-    let home = if framing.allows_reuse() && response.version == Version::HTTP_11 {
+    let home = if !framing.closes && response.version == Version::HTTP_11 {
         Some((Rc::clone(pool), endpoint.id))
     } else {
         None
@@ -179,7 +179,7 @@ struct Framing {
 
 impl Framing {
     /// Fails for an unknown transfer coding, and for an invalid length, which hyper checks only if
-    /// the body's end depends on it.
+    /// the body's end depends on it. Beside a transfer coding, hyper has removed the length.
     fn of(headers: &HeaderMap) -> Result<Self, Rejection> {
         let mut framing = Self::default();
         for (name, value) in headers {
@@ -209,11 +209,5 @@ impl Framing {
             }
         }
         Ok(())
-    }
-
-    fn allows_reuse(&self) -> bool {
-        // An intermediary may have used the length instead of the chunks.
-        let is_ambiguous = self.has_coding && self.length.is_some();
-        !self.closes && !is_ambiguous
     }
 }

@@ -28,6 +28,8 @@ const READABLE: u32 = 0o644;
 /// The trusted certificates. OpenSSL finds them only through `SSL_CERT_FILE`, since the images lack
 /// its own directory.
 const CA_BUNDLE: &str = "/etc/ssl/certs/ca-certificates.crt";
+/// Lets the loader find libraries outside of its default directories, such as those of a newer GCC.
+const LOADER_CACHE: &str = "/etc/ld.so.cache";
 /// The UID and GID of distroless images.
 const NONROOT: u32 = 65532;
 const ROOT: u32 = 0;
@@ -249,8 +251,10 @@ fn base_layer(scratch: &Path, libraries: &BTreeSet<String>) -> Result<String> {
     for file in libraries {
         copy(Path::new(file), &below(&root, file), EXECUTABLE)?;
     }
-    if Path::new(CA_BUNDLE).is_file() {
-        copy(Path::new(CA_BUNDLE), &below(&root, CA_BUNDLE), READABLE)?;
+    for file in [CA_BUNDLE, LOADER_CACHE] {
+        if Path::new(file).is_file() {
+            copy(Path::new(file), &below(&root, file), READABLE)?;
+        }
     }
 
     fs::create_dir_all(root.join("etc"))?;

@@ -128,10 +128,12 @@ impl Machine {
         let libraries = linked
             .split_whitespace()
             .filter(|word| word.starts_with('/'));
-        for library in libraries {
-            let target = self.root.join(library.trim_start_matches('/'));
-            fs::create_dir_all(target.parent().context("a library is in a directory")?)?;
-            fs::copy(library, target)?;
+
+        // Without its cache, the loader searches only its default directories.
+        for file in libraries.chain(["/etc/ld.so.cache"]) {
+            let target = self.root.join(file.trim_start_matches('/'));
+            fs::create_dir_all(target.parent().context("a file is in a directory")?)?;
+            fs::copy(file, target)?;
         }
         Ok(())
     }

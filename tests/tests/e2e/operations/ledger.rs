@@ -81,6 +81,8 @@ struct LedgerState {
     exceeded_limits: Vec<String>,
     last_success: Option<Instant>,
     longest_outage: Duration,
+    /// The operations during which the longest outage ended.
+    outage_step: String,
 }
 
 struct SentCall {
@@ -136,8 +138,12 @@ impl CallLedger {
         let shape = state.calls[number].shape;
 
         if shape.route == CallRoute::Synchronous && shape.millis == 0 {
-            let outage = state.last_success.map(|time| time.elapsed());
-            state.longest_outage = state.longest_outage.max(outage.unwrap_or_default());
+            if let Some(outage) = state.last_success.map(|time| time.elapsed())
+                && outage > state.longest_outage
+            {
+                state.longest_outage = outage;
+                state.outage_step = state.step.clone();
+            }
             if response.is_ok() {
                 state.last_success = Some(Instant::now());
             }
@@ -200,7 +206,10 @@ impl CallLedger {
         let mut violations = Vec::new();
         if state.longest_outage > OUTAGE_MAX {
             let outage = state.longest_outage;
-            violations.push(format!("no synchronous call succeeded for {outage:.0?}"));
+            let step = &state.outage_step;
+            violations.push(format!(
+                "no synchronous call succeeded for {outage:.0?} in {step}"
+            ));
         }
         if is_strict {
             violations.extend_from_slice(&state.exceeded_limits);

@@ -291,6 +291,19 @@ async fn a_refused_restore_changes_nothing() {
 
 #[tokio::test]
 async fn backup_and_recovery_include_entries_that_are_not_known_to_be_committed() {
+    // The leader does not append the entry if its lease has expired, or while an entry of its own
+    // awaits the dead follower. Both happen on a busy machine.
+    for _ in 0..12 {
+        if keeps_an_uncommitted_entry().await {
+            return;
+        }
+    }
+    panic!("the uncommitted entry was never kept");
+}
+
+/// Proposes an entry without a quorum. Returns whether the backup and the recovery have it, and
+/// asserts that they agree and have all committed entries.
+async fn keeps_an_uncommitted_entry() -> bool {
     let mut cluster = BodiesCluster::of(&["a", "b"]).await;
     for (number, node) in (1..).zip(cluster.nodes.values()) {
         node.propose(small::enqueue(number, "f")).await;
@@ -325,9 +338,11 @@ async fn backup_and_recovery_include_entries_that_are_not_known_to_be_committed(
         .unwrap();
     survivor.store.catch_up(WAIT).await.unwrap();
 
-    for store in [&other.nodes["c"].store, &survivor.store] {
-        assert!((1..=3).all(|number| store.request(small::id(number)).unwrap().is_some()));
-    }
+    let [restored, recovered] = [&other.nodes["c"].store, &survivor.store]
+        .map(|store| [1, 2, 3].map(|number| store.request(small::id(number)).unwrap().is_some()));
+    assert_eq!(restored, recovered);
+    assert_eq!(recovered[..2], [true, true]);
+    recovered[2]
 }
 
 #[tokio::test]

@@ -455,8 +455,8 @@ async fn missed_instants_fire_once() {
     let last = view
         .schedules
         .values()
-        .map(|schedule| schedule.last_ms)
-        .min();
+        .find(|schedule| schedule.spec.is_empty())
+        .map(|of_definition| of_definition.last_ms);
     assert_eq!(
         last,
         Some(millis(at("2026-01-05T01:30:00Z"))),

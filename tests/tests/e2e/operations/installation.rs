@@ -4,6 +4,7 @@
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
+use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -141,9 +142,29 @@ impl<'a> Installation<'a> {
         Ok(())
     }
 
+    /// Drains a node, and tells the ledger while that leaves `api` without a ready replica. Its calls
+    /// then wait for the kubelet, whose speed depends on the load of the machine.
+    pub(super) fn drain_a_node(&self) -> Result<()> {
+        thread::scope(|scope| {
+            let drain = scope.spawn(|| self.evict_from_a_node());
+
+            while !drain.is_finished() {
+                let api = self.fixture.get("deployment", TestFunction::Api.name())?;
+                let ready = api["status"]["readyReplicas"].as_u64().unwrap_or(0);
+                // Too few requested replicas would be the gateways' fault.
+                if ready == 0 && api["spec"]["replicas"] == 2 {
+                    self.ledger.record_no_ready_replica();
+                }
+                thread::sleep(POLL_PAUSE);
+            }
+
+            drain.join().expect("a drain returns its errors")
+        })
+    }
+
     /// Drains the node of one gateway, but only of that gateway and this installation's functions. The
     /// volumes here are local, so the disruption budget would block a second gateway for ever.
-    pub(super) fn drain_a_node(&self) -> Result<()> {
+    fn evict_from_a_node(&self) -> Result<()> {
         let only_drain = self.shared.drain.lock();
         let ordinal = self.drains.fetch_add(1, Ordering::Relaxed) % 3;
         let node = wait("the gateway has a node", TIMEOUT, || {
@@ -193,7 +214,7 @@ impl<'a> Installation<'a> {
             .kubectl(&["rollout", "restart", "deployments"])?;
 
         wait("the old pods are gone", TIMEOUT, || {
-            std::thread::sleep(POLL_PAUSE);
+            thread::sleep(POLL_PAUSE);
             for function in FUNCTIONS {
                 let deployment = self.fixture.get("deployment", function.name())?;
                 let annotations = &deployment["spec"]["template"]["metadata"]["annotations"];
@@ -222,7 +243,7 @@ impl<'a> Installation<'a> {
     /// Waits until exactly the requested gateways exist, and all are ready and up to date.
     fn wait_for_gateways(&self) -> Result<()> {
         wait("the gateways are replaced", ROLLOUT_TIMEOUT, || {
-            std::thread::sleep(POLL_PAUSE);
+            thread::sleep(POLL_PAUSE);
             let set = self.fixture.get("statefulset", "slimfaas")?;
             let status = &set["status"];
             ensure!(status["observedGeneration"] == set["metadata"]["generation"]);

@@ -11,7 +11,8 @@ use slimfaas_tests::wait::wait_until;
 
 use crate::e2e::cluster::TIMEOUT;
 
-/// Longest time without a successful short call for which synchronous calls count as going on.
+/// Longest time without a successful short call for which synchronous calls count as going on. The
+/// time in which a drain leaves `api` without a ready replica does not count.
 const OUTAGE_MAX: Duration = Duration::from_secs(20);
 
 /// The functions of an installation.
@@ -79,10 +80,36 @@ struct LedgerState {
     step: String,
     in_flight: BTreeMap<TestFunction, u32>,
     exceeded_limits: Vec<String>,
-    last_success: Option<Instant>,
-    longest_outage: Duration,
-    /// The operations during which the longest outage ended.
-    outage_step: String,
+    /// The time between two successful short calls.
+    gap: LongestInterval,
+    /// The same, but only while there was a replica to call.
+    outage: LongestInterval,
+}
+
+/// The longest of consecutive intervals.
+#[derive(Default)]
+struct LongestInterval {
+    /// The start of the current interval.
+    start: Option<Instant>,
+    longest: Duration,
+    /// The operations during which the longest interval ended.
+    step: String,
+}
+
+impl LongestInterval {
+    /// Counts the current interval up to now.
+    fn measure(&mut self, step: &str) {
+        if let Some(start) = self.start
+            && start.elapsed() > self.longest
+        {
+            self.longest = start.elapsed();
+            step.clone_into(&mut self.step);
+        }
+    }
+
+    fn restart(&mut self) {
+        self.start = Some(Instant::now());
+    }
 }
 
 struct SentCall {
@@ -134,21 +161,25 @@ impl CallLedger {
     }
 
     pub(super) fn record_response(&self, number: usize, response: Result<(), String>) {
-        let mut state = self.state();
+        let state = &mut *self.state();
         let shape = state.calls[number].shape;
 
         if shape.route == CallRoute::Synchronous && shape.millis == 0 {
-            if let Some(outage) = state.last_success.map(|time| time.elapsed())
-                && outage > state.longest_outage
-            {
-                state.longest_outage = outage;
-                state.outage_step = state.step.clone();
-            }
-            if response.is_ok() {
-                state.last_success = Some(Instant::now());
+            for interval in [&mut state.gap, &mut state.outage] {
+                interval.measure(&state.step);
+                if response.is_ok() {
+                    interval.restart();
+                }
             }
         }
         state.calls[number].response = Some(response);
+    }
+
+    /// Records that `api` has no ready replica now, so that a gateway can only hold its calls.
+    pub(super) fn record_no_ready_replica(&self) {
+        let state = &mut *self.state();
+        state.outage.measure(&state.step);
+        state.outage.restart();
     }
 
     /// Returns whether a call has failed or has started to run.
@@ -188,14 +219,15 @@ impl CallLedger {
 
         format!(
             "{} calls, of which {} long; {} failed, {} lost, {} repeated; {} times over a limit; at \
-             most {:.1?} between two short calls",
+             most {:.1?} between two short calls, and {:.1?} with a ready replica",
             state.calls.len(),
             count(|call| call.shape.millis > 35_000),
             count(|call| call.failure().is_some()),
             count(SentCall::is_lost),
             count(SentCall::is_repeated),
             state.exceeded_limits.len(),
-            state.longest_outage,
+            state.gap.longest,
+            state.outage.longest,
         )
     }
 
@@ -204,9 +236,9 @@ impl CallLedger {
         let is_strict = guarantees == Guarantees::NoCallFails;
 
         let mut violations = Vec::new();
-        if state.longest_outage > OUTAGE_MAX {
-            let outage = state.longest_outage;
-            let step = &state.outage_step;
+        if state.outage.longest > OUTAGE_MAX {
+            let outage = state.outage.longest;
+            let step = &state.outage.step;
             violations.push(format!(
                 "no synchronous call succeeded for {outage:.0?} in {step}"
             ));

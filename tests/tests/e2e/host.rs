@@ -29,7 +29,8 @@ const TOOLS: [&str; 9] = [
 
 pub(super) struct HostPrograms {
     python: PathBuf,
-    python_prefix: String,
+    /// The directories in which the interpreters are installed.
+    prefixes: Vec<String>,
     /// The directory `groups/programs`, which is the working directory of containers.
     sources: String,
     search_path: String,
@@ -38,7 +39,12 @@ pub(super) struct HostPrograms {
 impl HostPrograms {
     /// Fails with advice if a tool is not installed.
     pub(super) fn find() -> Result<Self> {
-        Self::find_python_and(&TOOLS)
+        let mut programs = Self::find_python_and(&TOOLS)?;
+
+        let java_home = java_home()?;
+        programs.search_path = format!("{java_home}/bin:{}", programs.search_path);
+        programs.prefixes.push(java_home);
+        Ok(programs)
     }
 
     /// Like [`Self::find`], for the tests of the presubmit, which does not install all tools.
@@ -57,7 +63,7 @@ impl HostPrograms {
         let sources = repository().join("tests/tests/e2e/groups/programs");
         Ok(Self {
             python,
-            python_prefix: str::from_utf8(&prefix.stdout)?.trim().to_owned(),
+            prefixes: vec![str::from_utf8(&prefix.stdout)?.trim().to_owned()],
             sources: sources.display().to_string(),
             search_path: dirs.join(":"),
         })
@@ -80,12 +86,11 @@ impl HostPrograms {
 
     /// Makes the first container of a pod run this machine's programs instead of its image.
     pub(super) fn mount_into(&self, pod: &mut Value) -> Result<()> {
+        let mut dirs: Vec<&str> = self.prefixes.iter().map(String::as_str).collect();
+        dirs.push(&self.sources);
+
         let own = pod["containers"][0].take();
-        let mut host = with_host_directories(
-            own.clone(),
-            &self.python,
-            &[&self.python_prefix, &self.sources],
-        )?;
+        let mut host = with_host_directories(own.clone(), &self.python, &dirs)?;
 
         let mut container = host["containers"][0].take();
         container["workingDir"] = json!(self.sources);
@@ -110,6 +115,14 @@ impl HostPrograms {
         pod["containers"][0] = container;
         Ok(())
     }
+}
+
+/// Returns the directory of the JDK on `PATH`, which has compiled the tools. The one behind
+/// `/usr/bin/java` may be too old for them.
+pub(super) fn java_home() -> Result<String> {
+    let java = tools::find("java")?.canonicalize()?;
+    let home = java.ancestors().nth(2).context("java is in HOME/bin")?;
+    Ok(home.display().to_string())
 }
 
 /// Appends the items of `optional`, which is a list or null.

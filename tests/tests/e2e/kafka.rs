@@ -9,6 +9,7 @@ use slimfaas_tests::tools;
 use super::cluster::{TIMEOUT, wait};
 use super::fixture::{Fixture, Install, repository};
 use super::functions::with_host_directories;
+use super::host::java_home;
 
 /// Script that formats the broker's storage and starts the broker, as the example's image does.
 const BROKER: &str = r#"
@@ -105,12 +106,18 @@ fn is_ready(fixture: &Fixture, name: &str) -> Result<bool> {
 /// Returns the patch with which the broker's Deployment runs without its image.
 fn broker() -> Result<Value> {
     let binary = tools::find("kafka")?;
+    let java_home = java_home()?;
     let container = json!({
         "name": "kafka", "command": ["/bin/sh", "-euc", BROKER, binary],
         // On saturated CPUs a pod runs in proportion to its request. These options halve the work
         // of a JVM's start.
         "resources": {"requests": {"cpu": "500m"}},
-        "env": [{"name": "KAFKA_OPTS", "value": "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC -Xverify:none"}],
+        "env": [
+            {"name": "KAFKA_OPTS", "value": "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC -Xverify:none"},
+            {"name": "PATH", "value": format!("{java_home}/bin:/usr/bin")},
+        ],
     });
-    Ok(json!({"spec": {"template": {"spec": with_host_directories(container, &binary, &[])?}}}))
+
+    let pod = with_host_directories(container, &binary, &[&java_home])?;
+    Ok(json!({"spec": {"template": {"spec": pod}}}))
 }

@@ -4,8 +4,8 @@
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
-use std::thread;
-use std::time::Duration;
+use std::thread::{self, ScopedJoinHandle};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
@@ -142,30 +142,47 @@ impl<'a> Installation<'a> {
         Ok(())
     }
 
-    /// Drains a node, and tells the ledger while that leaves `api` without a ready replica. Its calls
-    /// then wait for the kubelet, whose speed depends on the load of the machine.
+    /// Drains a node, and waits until the gateways are replaced.
     pub(super) fn drain_a_node(&self) -> Result<()> {
+        let only_drain = self.shared.drain.lock();
         thread::scope(|scope| {
             let drain = scope.spawn(|| self.evict_from_a_node());
+            self.watch_api_during(&drain)?;
+            drain.join().expect("a drain returns its errors")
+        })?;
+        drop(only_drain);
 
-            while !drain.is_finished() {
-                let api = self.fixture.get("deployment", TestFunction::Api.name())?;
-                let ready = api["status"]["readyReplicas"].as_u64().unwrap_or(0);
-                // Too few requested replicas would be the gateways' fault.
-                if ready == 0 && api["spec"]["replicas"] == 2 {
-                    self.ledger.record_no_ready_replica();
-                }
-                thread::sleep(POLL_PAUSE);
+        self.wait_for_gateways()
+    }
+
+    /// Tells the ledger for how long `api` has no ready replica, until `drain` has ended and there is
+    /// one. Its calls then wait for the kubelet, whose speed depends on the load of the machine.
+    fn watch_api_during(&self, drain: &ScopedJoinHandle<'_, Result<()>>) -> Result<()> {
+        let mut deadline = Instant::now() + TIMEOUT;
+        loop {
+            let start = Instant::now();
+            thread::sleep(POLL_PAUSE);
+            let api = self.fixture.get("deployment", TestFunction::Api.name())?;
+            let ready = api["status"]["readyReplicas"].as_u64().unwrap_or(0);
+
+            // Too few requested replicas would be the gateways' fault.
+            if ready == 0 && api["spec"]["replicas"] == 2 {
+                self.ledger.record_no_ready_replica(start.elapsed());
             }
 
-            drain.join().expect("a drain returns its errors")
-        })
+            if ready > 0 {
+                if drain.is_finished() {
+                    return Ok(());
+                }
+                deadline = Instant::now() + TIMEOUT;
+            }
+            ensure!(Instant::now() < deadline, "api has no ready replica: {api}");
+        }
     }
 
     /// Drains the node of one gateway, but only of that gateway and this installation's functions. The
     /// volumes here are local, so the disruption budget would block a second gateway for ever.
     fn evict_from_a_node(&self) -> Result<()> {
-        let only_drain = self.shared.drain.lock();
         let ordinal = self.drains.fetch_add(1, Ordering::Relaxed) % 3;
         let node = wait("the gateway has a node", TIMEOUT, || {
             let pod = self.fixture.get("pod", &format!("slimfaas-{ordinal}"))?;
@@ -191,9 +208,7 @@ impl<'a> Installation<'a> {
             }
             drained.map(Some)
         })?;
-        drop(only_drain);
-
-        self.wait_for_gateways()
+        Ok(())
     }
 
     pub(super) fn upgrade_agents(&self) -> Result<()> {

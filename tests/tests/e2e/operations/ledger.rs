@@ -12,7 +12,7 @@ use slimfaas_tests::wait::wait_until;
 use crate::e2e::cluster::TIMEOUT;
 
 /// Longest time without a successful short call for which synchronous calls count as going on. The
-/// time in which a drain leaves `api` without a ready replica does not count.
+/// time in which gateways hold calls for lack of a ready replica does not count.
 const OUTAGE_MAX: Duration = Duration::from_secs(20);
 
 /// The functions of an installation.
@@ -80,35 +80,37 @@ struct LedgerState {
     step: String,
     in_flight: BTreeMap<TestFunction, u32>,
     exceeded_limits: Vec<String>,
-    /// The time between two successful short calls.
-    gap: LongestInterval,
-    /// The same, but only while there was a replica to call.
-    outage: LongestInterval,
+    /// `None` until the first short call has succeeded.
+    gap: Option<CallGap>,
+    longest_gap: Duration,
+    longest_outage: Duration,
+    /// The operations during which the longest outage ended.
+    outage_step: String,
 }
 
-/// The longest of consecutive intervals.
-#[derive(Default)]
-struct LongestInterval {
-    /// The start of the current interval.
-    start: Option<Instant>,
-    longest: Duration,
-    /// The operations during which the longest interval ended.
-    step: String,
+/// The time since the last successful short call.
+struct CallGap {
+    start: Instant,
+    /// The part in which a drain has left `api` without a ready replica.
+    without_replica: Duration,
+    has_failed_call: bool,
 }
 
-impl LongestInterval {
-    /// Counts the current interval up to now.
-    fn measure(&mut self, step: &str) {
-        if let Some(start) = self.start
-            && start.elapsed() > self.longest
-        {
-            self.longest = start.elapsed();
-            step.clone_into(&mut self.step);
+impl CallGap {
+    fn begin() -> Self {
+        Self {
+            start: Instant::now(),
+            without_replica: Duration::ZERO,
+            has_failed_call: false,
         }
     }
 
-    fn restart(&mut self) {
-        self.start = Some(Instant::now());
+    /// Returns the part that is the gateways' fault. Without a replica, they must still hold calls.
+    fn outage(&self) -> Duration {
+        if self.has_failed_call {
+            return self.start.elapsed();
+        }
+        self.start.elapsed().saturating_sub(self.without_replica)
     }
 }
 
@@ -161,25 +163,20 @@ impl CallLedger {
     }
 
     pub(super) fn record_response(&self, number: usize, response: Result<(), String>) {
-        let state = &mut *self.state();
+        let mut state = self.state();
         let shape = state.calls[number].shape;
 
         if shape.route == CallRoute::Synchronous && shape.millis == 0 {
-            for interval in [&mut state.gap, &mut state.outage] {
-                interval.measure(&state.step);
-                if response.is_ok() {
-                    interval.restart();
-                }
-            }
+            state.record_short_call(&response);
         }
         state.calls[number].response = Some(response);
     }
 
-    /// Records that `api` has no ready replica now, so that a gateway can only hold its calls.
-    pub(super) fn record_no_ready_replica(&self) {
-        let state = &mut *self.state();
-        state.outage.measure(&state.step);
-        state.outage.restart();
+    /// Records that a drain has left `api` without a ready replica for this long.
+    pub(super) fn record_no_ready_replica(&self, duration: Duration) {
+        if let Some(gap) = &mut self.state().gap {
+            gap.without_replica += duration;
+        }
     }
 
     /// Returns whether a call has failed or has started to run.
@@ -226,8 +223,8 @@ impl CallLedger {
             count(SentCall::is_lost),
             count(SentCall::is_repeated),
             state.exceeded_limits.len(),
-            state.gap.longest,
-            state.outage.longest,
+            state.longest_gap,
+            state.longest_outage,
         )
     }
 
@@ -236,9 +233,9 @@ impl CallLedger {
         let is_strict = guarantees == Guarantees::NoCallFails;
 
         let mut violations = Vec::new();
-        if state.outage.longest > OUTAGE_MAX {
-            let outage = state.outage.longest;
-            let step = &state.outage.step;
+        if state.longest_outage > OUTAGE_MAX {
+            let outage = state.longest_outage;
+            let step = &state.outage_step;
             violations.push(format!(
                 "no synchronous call succeeded for {outage:.0?} in {step}"
             ));
@@ -264,6 +261,23 @@ impl CallLedger {
 }
 
 impl LedgerState {
+    fn record_short_call(&mut self, response: &Result<(), String>) {
+        if let Some(gap) = &mut self.gap {
+            gap.has_failed_call |= response.is_err();
+            self.longest_gap = self.longest_gap.max(gap.start.elapsed());
+
+            let outage = gap.outage();
+            if outage > self.longest_outage {
+                self.longest_outage = outage;
+                self.outage_step.clone_from(&self.step);
+            }
+        }
+
+        if response.is_ok() {
+            self.gap = Some(CallGap::begin());
+        }
+    }
+
     fn begin_run(&mut self, number: usize, pod: &str, body_bytes: usize) -> CallShape {
         let call = &mut self.calls[number];
         let shape = call.shape;

@@ -145,13 +145,8 @@ fn the_last_of_two_gateways_serves_through_an_update_during_an_eviction() -> Res
     let fixture = fixture.with_chart(2, TWO_GATEWAYS)?;
     let service = deploy_function(&fixture)?;
 
-    let call_both_services = || {
-        call(service)?;
-        let answer = fixture.call("/function/app/hello/you")?;
-        ensure!(answer.status == 200, "{}", answer.head);
-        Ok(())
-    };
-    while_repeating(call_both_services, || {
+    let keep_calling = || call_both_services(&fixture, service);
+    while_repeating(keep_calling, || {
         fixture.kubectl(&["delete", "pod/slimfaas-0", "--wait=false"])?;
         fixture.kubectl(&["rollout", "restart", "statefulset/slimfaas"])?;
         fixture.wait_ready("slimfaas", 2)
@@ -177,13 +172,17 @@ fn a_gateway_without_the_api_server_leaves_the_services_unless_it_is_the_last() 
     let reason = http1::get(pods[0].at(GATEWAY_PORT), "/ready")?.text();
     ensure!(reason.contains("waiting for the API server"), "{reason}");
 
-    // Only a gateway with a current view finds the new pod.
+    // kube-proxy can lag behind the EndpointSlices. The stale gateway cannot find a new pod, so calls
+    // fail until kube-proxy has removed that gateway.
     fixture.kubectl(&["delete", "pods", "--selector=app=app"])?;
-    for _ in 0..10 {
-        call(service)?;
-        let answer = fixture.call("/function/app/hello/you")?;
-        ensure!(answer.status == 200, "{}", answer.head);
-    }
+    wait("kube-proxy has removed the gateway", TIMEOUT, || {
+        call_each_gateway(&fixture, service).map(Some)
+    })
+    .with_context(|| fixture.gateway_logs())?;
+
+    // That wait tolerated failures, but the other gateway must find a new pod without any.
+    fixture.kubectl(&["delete", "pods", "--selector=app=app"])?;
+    call_each_gateway(&fixture, service).with_context(|| fixture.gateway_logs())?;
 
     filter(&pods[1], &cgroup, CUT_OFF)?;
     wait_for_probe(&pods[0], 200)?;
@@ -387,6 +386,23 @@ fn wait_for_conditions(fixture: &Fixture, gateway: IpAddr, expected: &Value) -> 
         ensure!(conditions == expected, "{conditions}");
         Ok(Some(()))
     })
+}
+
+/// Calls both Services so often that each misses one of two gateways only with a chance of 2^-16.
+fn call_each_gateway(fixture: &Fixture, service: SocketAddr) -> Result<()> {
+    for _ in 0..16 {
+        call_both_services(fixture, service)?;
+    }
+    Ok(())
+}
+
+/// Calls the function through its own Service, and then through that of the gateways.
+fn call_both_services(fixture: &Fixture, service: SocketAddr) -> Result<()> {
+    call(service)?;
+
+    let answer = fixture.call("/function/app/hello/you")?;
+    ensure!(answer.status == 200, "{}", answer.head);
+    Ok(())
 }
 
 fn call(service: SocketAddr) -> Result<()> {

@@ -142,9 +142,8 @@ pub(super) fn run(runtime: &Runtime, command: StoreCommand) -> Result<(), CliFai
 }
 
 fn print_status(runtime: &Runtime, arguments: &StatusArguments) -> Result<(), CliFailure> {
-    wait_until_healthy(runtime, &arguments.target, arguments.wait)?;
+    let status = wait_until_healthy(runtime, &arguments.target, arguments.wait)?;
 
-    let status = fetch_status(runtime, &arguments.target)?;
     let text = if arguments.json {
         pretty_json(&status)?
     } else {
@@ -161,8 +160,12 @@ fn print_status(runtime: &Runtime, arguments: &StatusArguments) -> Result<(), Cl
     Ok(())
 }
 
-/// Returns once the store is healthy or `timeout` has passed.
-fn wait_until_healthy(runtime: &Runtime, target: &StoreTarget, timeout: Duration) -> Result<()> {
+/// Returns the first healthy status, or else the status after `timeout`.
+fn wait_until_healthy(
+    runtime: &Runtime,
+    target: &StoreTarget,
+    timeout: Duration,
+) -> Result<Received<StoreStatus>> {
     let deadline = clock::now() + timeout;
     while clock::now() < deadline {
         // Without a gateway, this process would open the files, and so keep one from starting.
@@ -170,11 +173,11 @@ fn wait_until_healthy(runtime: &Runtime, target: &StoreTarget, timeout: Duration
             && let Ok(status) = fetch_status(runtime, target)
             && status.healthy
         {
-            break;
+            return Ok(status);
         }
         pause(runtime);
     }
-    Ok(())
+    fetch_status(runtime, target)
 }
 
 fn fetch_status(runtime: &Runtime, target: &StoreTarget) -> Result<Received<StoreStatus>> {

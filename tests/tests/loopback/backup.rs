@@ -8,10 +8,11 @@ use std::fs::{self, File};
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::process::Command;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use serde_json::Value;
+use serde_json::{Value, json};
 use slimfaas_tests::process::Scratch;
 use slimfaas_tests::tools;
 use slimfaas_tests::wait::eventually;
@@ -375,6 +376,26 @@ fn only_administrators_can_take_a_backup() -> Result<()> {
             "{file}"
         );
     }
+    Ok(())
+}
+
+#[test]
+fn status_reports_the_healthy_state_that_ends_its_wait() -> Result<()> {
+    let site = Installation::new()?;
+
+    // As after a recovery, when an election or a slow peer follows the first healthy status.
+    let polls = AtomicU32::new(0);
+    let gateway = Backend::start(move |_| {
+        let is_healthy = polls.fetch_add(1, Ordering::Relaxed) == 1;
+        let status = json!({"Healthy": is_healthy, "Members": [], "Unreachable": []});
+        ok(&status.to_string())
+    })?;
+
+    let target = format!("--url http://{} --token-file token", gateway.address);
+    let output = site.store("none", &format!("status --json --wait 60 {target}"))?;
+
+    let status: Value = serde_json::from_slice(&output)?;
+    assert_eq!(status["Healthy"], true);
     Ok(())
 }
 

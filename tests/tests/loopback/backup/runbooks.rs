@@ -63,6 +63,8 @@ fn check_quorum_loss(survivor_role: &str, others: Others) -> Result<()> {
     site.check_refused(&name, "recover", "working leader")?;
     let mut gateways = Vec::from(gateways);
     let survivor = gateways.swap_remove(number.into());
+    // A 202 only needs a majority. A slow gateway fetches a large body up to 30 seconds later.
+    survivor.wait_for_metric("slimfaas_bodies", &[], 1)?;
     gateways.clear();
 
     let lost = [(number + 1) % 3, (number + 2) % 3];

@@ -481,6 +481,7 @@ impl QueueWorld {
             (1, AttemptEnd::Status(404)),
             (1, AttemptEnd::Failed("connection reset".to_owned())),
             (1, AttemptEnd::Returned),
+            (1, AttemptEnd::BodyUnavailable),
         ])
     }
 

@@ -123,6 +123,7 @@ pub fn failure_reason(queued: &QueuedRequest) -> FailureReason {
         AttemptEnd::ReportedFailure => FailureReason::CallbackError,
         AttemptEnd::TimedOut
         | AttemptEnd::Returned
+        | AttemptEnd::BodyUnavailable
         | AttemptEnd::ReportedSuccess
         | AttemptEnd::AcceptedBy(_)
         | AttemptEnd::AcceptedAsSuccess => FailureReason::DeliveryTimeout,

@@ -53,7 +53,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 const PROPOSE_RETRY: Duration = Duration::from_millis(100);
 
 /// Delay before an unsent request is returned to the queue: this node's view may lag behind the
-/// leader's.
+/// leader's. The queue assigns it again at once, so only this delay prevents a busy loop.
 const RETURN_AFTER: Duration = Duration::from_millis(50);
 
 /// Time for verifying or fetching a body that does not count towards the function's timeout.
@@ -442,7 +442,7 @@ impl QueueWorker {
         let store = self.store.clone();
         self.spawn_attempt(key, None, async move {
             tokio::time::sleep(WITHOUT_BODY_PAUSE).await;
-            propose_outcome(&store, key, AttemptEnd::Returned).await;
+            propose_outcome(&store, key, AttemptEnd::BodyUnavailable).await;
         });
     }
 
@@ -887,7 +887,7 @@ async fn open_body(
 async fn requeue_without_body(id: RequestId, failure: &str) -> AttemptEnd {
     tracing::warn!(request = %id, %failure, "request body unavailable; delivery will be retried");
     tokio::time::sleep(WITHOUT_BODY_PAUSE).await;
-    AttemptEnd::Returned
+    AttemptEnd::BodyUnavailable
 }
 
 /// Waits for the core's report on an attempt, and counts it.
@@ -1187,6 +1187,19 @@ mod tests {
         store.stand_aside();
 
         until("it follows", || standing() == StoreStanding::Follower).await;
+    }
+
+    #[tokio::test]
+    async fn an_unsent_request_is_returned_after_a_pause() {
+        let stats = AsyncStats::new(&slimfaas_platform::metrics::Instruments::default());
+        let (report, receiver) = oneshot::channel();
+        report.send(Delivered::Unsent).unwrap();
+
+        let began = clock::now();
+        let attempt = wait_for_outcome(&stats, receiver, false).await;
+
+        assert_eq!(attempt.end, AttemptEnd::Returned);
+        assert!(clock::now() >= began + RETURN_AFTER);
     }
 
     #[test]

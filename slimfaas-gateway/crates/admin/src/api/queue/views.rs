@@ -101,7 +101,9 @@ pub(in crate::api) fn attempt_outcome(end: &AttemptEnd) -> AttemptOutcome {
         AttemptEnd::TimedOut => AttemptOutcome::TimedOut,
         AttemptEnd::Failed(_) | AttemptEnd::PodEnded(_) => AttemptOutcome::Failed,
         AttemptEnd::Denied(_) => AttemptOutcome::Denied,
-        AttemptEnd::Returned | AttemptEnd::Undecided => AttemptOutcome::Returned,
+        AttemptEnd::Returned | AttemptEnd::BodyUnavailable | AttemptEnd::Undecided => {
+            AttemptOutcome::Returned
+        }
         AttemptEnd::PeerLost => AttemptOutcome::GatewayLost,
         AttemptEnd::ReportTimedOut => AttemptOutcome::NoCallback,
         AttemptEnd::ReportedFailure => AttemptOutcome::CallbackFailed,

@@ -326,6 +326,7 @@ fn attempt_ends() -> Vec<AttemptEnd> {
         AttemptEnd::TimedOut,
         AttemptEnd::Failed("e".repeat(300)),
         AttemptEnd::Returned,
+        AttemptEnd::BodyUnavailable,
         AttemptEnd::Denied("private".to_owned()),
         AttemptEnd::Undecided,
         AttemptEnd::PeerLost,

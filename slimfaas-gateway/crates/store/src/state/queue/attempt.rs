@@ -91,6 +91,9 @@ tagged! {
         AcceptedBy(u64 as fixed) = 13,
         /// The pod that had responded with 202 has ended without a report, in this way.
         PodEnded(String as error_text) = 14,
+        /// The request was not sent, because the peer could not get its body, or has no memory for
+        /// it.
+        BodyUnavailable = 15,
     }
 }
 
@@ -128,6 +131,11 @@ impl AttemptEnd {
             Self::AcceptedAsSuccess | Self::AcceptedBy(_) => Some(202),
             _ => None,
         }
+    }
+
+    /// Returns whether the peer has given the request back without an outcome.
+    pub(super) fn is_given_back(&self) -> bool {
+        matches!(self, Self::Returned | Self::BodyUnavailable)
     }
 
     /// Returns whether the attempt has ended at its authorization.

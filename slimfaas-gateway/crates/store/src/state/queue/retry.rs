@@ -13,9 +13,9 @@ const TOO_MANY_REQUESTS: u16 = 429;
 /// Statuses that describe the server and not the request (RFC 9110 §15.6).
 const UNAVAILABLE_STATUSES: [u16; 3] = [502, 503, 504];
 
-/// Delay before a request that a peer returned unsent is assigned again, so that a function that
-/// loses its replicas does not cause a busy loop.
-pub(crate) const RETURNED_DELAY_MS: u64 = 100;
+/// Delay before a request whose body was unavailable is assigned again. The next request takes its
+/// slot meanwhile, so one body cannot block a queue.
+pub(crate) const BODY_DELAY_MS: u64 = 100;
 
 /// Number of attempts that may be lost with their peer without using up a retry. It is limited
 /// because the request may be what crashes the peers.
@@ -79,7 +79,10 @@ pub(crate) fn decide(
         AttemptEnd::Denied(_) | AttemptEnd::Undecided => {
             NextAction::UncountedRetry(denial_delay_ms(denials))
         }
-        AttemptEnd::Returned => NextAction::UncountedRetry(RETURNED_DELAY_MS),
+        // The next request would overtake it during a delay. The peer has already paused, so a
+        // function without replicas causes no busy loop.
+        AttemptEnd::Returned => NextAction::UncountedRetry(0),
+        AttemptEnd::BodyUnavailable => NextAction::UncountedRetry(BODY_DELAY_MS),
         AttemptEnd::PeerLost if queued.losses <= LOSSES_FREE => NextAction::UncountedRetry(0),
         // The function may not have finished: delivery is at least once, whatever `retry_statuses`
         // lists.
@@ -223,10 +226,11 @@ mod tests {
         );
 
         check(3, AttemptEnd::ReportedSuccess, NextAction::Done);
+        check(3, AttemptEnd::Returned, NextAction::UncountedRetry(0));
         check(
             3,
-            AttemptEnd::Returned,
-            NextAction::UncountedRetry(RETURNED_DELAY_MS),
+            AttemptEnd::BodyUnavailable,
+            NextAction::UncountedRetry(BODY_DELAY_MS),
         );
         check(3, AttemptEnd::PeerLost, NextAction::UncountedRetry(0));
     }

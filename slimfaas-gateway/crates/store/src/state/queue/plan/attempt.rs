@@ -234,7 +234,7 @@ impl Queue {
         // The history lists only attempts that were sent and have a final outcome, and the denial
         // that ends a request.
         let is_finished = action != NextAction::AwaitReport;
-        let was_sent = end != AttemptEnd::Returned && !end.is_unauthorized();
+        let was_sent = !end.is_given_back() && !end.is_unauthorized();
         if is_finished && (was_sent || action == NextAction::Dead) {
             queued.record_attempt(AttemptRecord {
                 try_number: queued.tries,
@@ -304,7 +304,7 @@ fn record_end(
     queued.losses += u32::from(is_lost);
     if end.is_unauthorized() {
         queued.denials = queued.denials.saturating_add(1);
-    } else if *end != AttemptEnd::Returned {
+    } else if !end.is_given_back() {
         queued.denials = 0;
     }
     if queued.failures == 0 {

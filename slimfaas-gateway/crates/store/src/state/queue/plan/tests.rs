@@ -288,6 +288,60 @@ fn assigns_in_order_of_arrival_to_all_peers() {
     assert_eq!(machine.assigned(1, complete(2, 1, 200)), [(5, 1, false)]);
 }
 
+/// Returns a queue of two requests, of which the first has the only slot.
+fn with_one_request_waiting() -> Machine {
+    let mut machine = Machine::default();
+    for command in [
+        up(1),
+        up(2),
+        budget("a", 1),
+        enqueue(1, "a"),
+        enqueue(2, "a"),
+    ] {
+        machine.apply(0, command);
+    }
+    machine
+}
+
+/// After a cold start, a peer may get a request before it knows the new replica.
+#[test]
+fn a_returned_request_is_not_overtaken() {
+    let mut machine = with_one_request_waiting();
+
+    for (attempt, next_node) in [(1, 2), (2, 1), (3, 2)] {
+        let returned = Command::Complete {
+            id: id(1),
+            attempt,
+            end: AttemptEnd::Returned,
+        };
+        let (_, effects) = machine.apply(0, returned);
+
+        let [StateEffect::Assigned(next)] = &effects[..] else {
+            panic!("{effects:?}");
+        };
+        assert_eq!(
+            (next.id, next.try_number, next.to.node),
+            (id(1), 1, next_node)
+        );
+    }
+    assert_eq!(machine.assigned(0, complete(1, 4, 200)), [(2, 1, false)]);
+}
+
+#[test]
+fn a_request_without_its_body_lets_the_next_one_start() {
+    let mut machine = with_one_request_waiting();
+
+    let unavailable = Command::Complete {
+        id: id(1),
+        attempt: 1,
+        end: AttemptEnd::BodyUnavailable,
+    };
+    assert_eq!(machine.assigned(0, unavailable), [(2, 1, false)]);
+
+    machine.apply(0, complete(2, 1, 200));
+    assert_eq!(machine.assigned(500, Command::Due), [(1, 1, false)]);
+}
+
 #[test]
 fn accepted_requests_hold_their_slot_until_the_completion_report() {
     let mut machine = Machine::default();

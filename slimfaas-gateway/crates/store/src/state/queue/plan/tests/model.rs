@@ -13,7 +13,7 @@ use slimfaas_model::net::client::ClientId;
 
 use crate::state::queue::command::{Assignment, Enqueue, Limit, QueueQuota};
 use crate::state::queue::plan::{DUE_MAX, attempt::LEASE_GRACE_MS};
-use crate::state::queue::retry::{LOSSES_FREE, RETURNED_DELAY_MS, with_jitter};
+use crate::state::queue::retry::{BODY_DELAY_MS, LOSSES_FREE, with_jitter};
 
 const FUNCTIONS: [&str; 3] = ["a", "b", "c"];
 
@@ -111,6 +111,7 @@ fn any_end() -> impl Strategy<Value = AttemptEnd> {
         Just(AttemptEnd::TimedOut),
         Just(AttemptEnd::Failed("refused".to_owned())),
         Just(AttemptEnd::Returned),
+        Just(AttemptEnd::BodyUnavailable),
         Just(AttemptEnd::PeerLost),
     ]
 }
@@ -706,7 +707,11 @@ impl Model {
             }
             AttemptEnd::Returned => {
                 item.tries -= 1;
-                item.retry_after(self.now_ms, RETURNED_DELAY_MS);
+                item.make_ready();
+            }
+            AttemptEnd::BodyUnavailable => {
+                item.tries -= 1;
+                item.retry_after(self.now_ms, BODY_DELAY_MS);
             }
             AttemptEnd::PeerLost if item.losses <= LOSSES_FREE => {
                 item.tries -= 1;

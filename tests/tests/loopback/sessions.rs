@@ -87,8 +87,15 @@ fn a_cookie_keeps_its_replica_while_that_lives() -> Result<()> {
             BTreeSet::from([moved.text()])
         );
     }
+
+    // An exiting process may still accept a request, which the gateway must not send again.
     send(&gateway, "GET /crash", &cookie)?;
-    assert_eq!(send(&gateway, "GET /hello/a", &cookie)?.status, 200);
+    let answer = eventually("the process has closed its port", LIMIT, || {
+        let answer = send(&gateway, "GET /hello/a", &cookie)?;
+        let has_reached_process = answer.text().contains("problem:response-failed");
+        Ok((!has_reached_process).then_some(answer))
+    })?;
+    assert_eq!(answer.status, 200, "{}", answer.text());
     Ok(())
 }
 

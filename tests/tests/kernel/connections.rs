@@ -23,7 +23,7 @@ const GATEWAY: &str = "127.0.0.1:20017";
 pub(super) struct CountingNode {
     pub(super) setup: AgentSetup,
     pub(super) network: Network,
-    gateway: FakeGateway,
+    pub(super) gateway: FakeGateway,
 }
 
 impl CountingNode {

@@ -2,6 +2,7 @@
 
 use anyhow::{Result, ensure};
 use serde_json::json;
+use slimfaas_model::agent::{PodConnections, UNIDENTIFIED_CALLER};
 use slimfaas_model::example::UseState;
 use slimfaas_tests::hostile::forge::to_hex;
 
@@ -286,6 +287,32 @@ fn silent_connections_that_are_older_than_the_agent_count_until_they_end_or_are_
         // The server keeps its socket.
         session.client.send("close")?;
         node.wait_report("the session has ended", |report| report.open == 0)
+    });
+}
+
+/// One reading of a pod's sockets may show a probe of the kubelet. Under `SlimFaas/RelayedCallers`, a
+/// client that is no pod keeps the function up for a day.
+#[test]
+fn an_older_connection_names_a_client_only_if_it_lasts() {
+    with_fixture("an_older_connection_lasts", |fixture| {
+        let node = CountingNode::new(fixture)?;
+        let mut session = Conversation::new(&node, "shop/orders", "tools/psql")?;
+        session.open_from("127.0.0.8", 5432)?;
+        let names_client = |report: &PodConnections| {
+            let mut names = report.callers.iter().chain(&report.other_callers);
+            !report.addresses.is_empty() || names.any(|name| name == UNIDENTIFIED_CALLER)
+        };
+
+        let _agent = node.setup.start_agent_with(&[])?;
+        node.wait_report("the session has lasted", |report| {
+            report.open == 1 && names_client(report)
+        })?;
+
+        let reports = node.gateway.reports();
+        let mut pods = reports.iter().flat_map(|report| &report.connections);
+        let first = pods.find(|pod| pod.function == "orders" && pod.open == 1);
+        ensure!(first.is_some_and(|pod| !names_client(pod)), "{first:?}");
+        Ok(())
     });
 }
 

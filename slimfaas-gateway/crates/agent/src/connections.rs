@@ -46,6 +46,8 @@ const RECENT: Duration = Duration::from_secs(60);
 const SILENCE_MAX: Duration = Duration::from_secs(1);
 /// Time by which a caller's last change may lag that of its pod, since CPUs race to write both.
 const CHANGE_LAG_MAX: Duration = Duration::from_millis(100);
+/// The name in reports of a caller that [`PodCallers::mark_unconfirmed`] has marked.
+const UNCONFIRMED_CALLER: &str = "a client or a probe";
 
 /// A caller as the kernel counts it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -107,6 +109,8 @@ struct CountedCaller {
     key: CallerKey,
     workload: Option<CallingWorkload>,
     relation: CallerRelation,
+    /// See [`PodCallers::mark_unconfirmed`].
+    is_unconfirmed: bool,
     open: u32,
     /// Number of open connections that are in use.
     busy: u32,
@@ -138,6 +142,7 @@ impl CountedCaller {
             key,
             workload: None,
             relation: CallerRelation::User,
+            is_unconfirmed: false,
             open,
             busy,
             changed_at,
@@ -223,6 +228,7 @@ impl CountedCaller {
     /// nodes, so the node of the called `pod` stands for them.
     fn unidentified_address(&self, pod: &NodePod) -> Option<IpAddr> {
         match (&self.workload, self.key) {
+            (None, _) if self.is_unconfirmed => None,
             (None, CallerKey::Address(address)) => Some(address),
             (None, CallerKey::NODE) => pod.access.as_ref()?.node_ip,
             _ => None,
@@ -235,6 +241,7 @@ impl CountedCaller {
             (None, CallerKey::Command) => "kubectl exec".to_owned(),
             (None, CallerKey::PORT_FORWARD) => "kubectl port-forward".to_owned(),
             (None, CallerKey::NODE) => NODE_CALLER.to_owned(),
+            (None, _) if self.is_unconfirmed => UNCONFIRMED_CALLER.to_owned(),
             (None, _) => UNIDENTIFIED_CALLER.to_owned(),
         }
     }
@@ -295,6 +302,23 @@ impl PodCallers {
                     .or_default()
                     .insert(command.key, command);
             }
+        }
+    }
+
+    /// Marks the addresses that only one reading of a pod's sockets has shown, until the next
+    /// [`Self::update`].
+    ///
+    /// They count as use, but not yet as clients that are no pods, which gateways remember for a
+    /// day. A probe of the kubelet looks the same, and has ended by the next reading.
+    pub(crate) fn mark_unconfirmed(&mut self, pod: CgroupId) {
+        let Some(callers) = self.pods.get_mut(&pod) else {
+            return;
+        };
+
+        for caller in callers.values_mut() {
+            let is_address = matches!(caller.key, CallerKey::Address(_));
+            let is_counted_by_kernel = !caller.changed_at.is_zero();
+            caller.is_unconfirmed = is_address && !is_counted_by_kernel;
         }
     }
 

@@ -167,7 +167,7 @@ record! {
         pub version_max: u32,
         /// Name of the leader that it knows.
         pub leader: Option<String>,
-        /// True if the member is a voter.
+        /// True if the member is a voter, and its promotion is complete.
         pub votes: bool,
         /// Term of its last log entry.
         pub last_term: u64,
@@ -395,12 +395,12 @@ enum NoLeaderCause {
     NoMajority(String),
 }
 
-/// Explains why there is no leader. `voters` has the names of the voters by id.
-pub(crate) fn no_leader(
+/// Returns the names of the lost `voters`, if the others are no majority.
+fn lost_quorum(
     local: &MemberStatus,
     peers: &[MemberStatus],
     voters: &BTreeMap<u64, String>,
-) -> StoreProblem {
+) -> Option<String> {
     let mut lost_voters = Vec::new();
     for (id, name) in voters {
         // A voter whose name has another id now has lost its volume.
@@ -412,8 +412,24 @@ pub(crate) fn no_leader(
             lost_voters.push(name);
         }
     }
+
     // A majority needs more than half of the voters.
-    let is_quorum_lost = lost_voters.len() * 2 >= voters.len();
+    if lost_voters.len() * 2 < voters.len() {
+        return None;
+    }
+    join_names(lost_voters.into_iter())
+}
+
+/// Explains why there is no leader. Each of the `voter_sets` has names by id, and a leader needs a
+/// majority of each.
+pub(crate) fn no_leader(
+    local: &MemberStatus,
+    peers: &[MemberStatus],
+    voter_sets: &[BTreeMap<u64, String>],
+) -> StoreProblem {
+    let lost_voters = voter_sets
+        .iter()
+        .find_map(|voters| lost_quorum(local, peers, voters));
     let peers_with_same_id: Vec<_> = peers
         .iter()
         .filter(|peer| peer.node == local.node)
@@ -425,12 +441,13 @@ pub(crate) fn no_leader(
         NoLeaderCause::Replaced
     } else if !peers_with_same_id.is_empty() {
         NoLeaderCause::CopiedFiles(name_list(peers_with_same_id))
-    } else if voters.is_empty() {
+    } else if voter_sets.is_empty() {
         NoLeaderCause::NotMember
-    } else if is_quorum_lost {
-        NoLeaderCause::LostVolumes(name_list(lost_voters))
+    } else if let Some(names) = lost_voters {
+        NoLeaderCause::LostVolumes(names)
     } else {
-        NoLeaderCause::NoMajority(name_list(voters.values()))
+        let lists = voter_sets.iter().map(|voters| name_list(voters.values()));
+        NoLeaderCause::NoMajority(Vec::from_iter(lists).join(" and a majority of "))
     };
     StoreProblem::new(ProblemKind::NoLeader, cause.to_string())
 }
@@ -654,10 +671,27 @@ mod tests {
         }
     }
 
+    fn named(voters: &[(u64, &str)]) -> BTreeMap<u64, String> {
+        let voters = voters.iter();
+        voters.map(|(id, name)| (*id, (*name).to_owned())).collect()
+    }
+
+    #[test]
+    fn an_interrupted_promotion_needs_the_former_voters() {
+        let voters = [named(&[(2, "b")]), named(&[(1, "a"), (2, "b"), (3, "c")])];
+
+        for (peer, expected) in [
+            (member("c", 3, 7), "of b and a majority of a, b, c must run"),
+            (member("b", 8, UNSET), "quorum lost: the volumes of b were"),
+        ] {
+            let message = no_leader(&member("a", 1, 7), &[peer], &voters).message;
+            assert!(message.contains(expected), "{message}");
+        }
+    }
+
     #[test]
     fn explains_a_missing_leader() {
-        let voters =
-            BTreeMap::from([(1, "a"), (2, "b"), (3, "c")].map(|(id, name)| (id, name.to_owned())));
+        let voters = [named(&[(1, "a"), (2, "b"), (3, "c")])];
         let recovered = MemberStatus {
             replaces: vec![7],
             ..member("b", 8, 8)

@@ -71,10 +71,10 @@ pub struct Role {
     pub leader: Option<Arc<str>>,
     /// Current Raft term.
     pub term: u64,
-    /// Number of voters in the membership that this node knows.
+    /// Number of voters after the last membership change that this node knows to be complete.
     pub voters: usize,
-    /// True if this node is a voter. A node that has lost its disk does not vote until it has
-    /// caught up.
+    /// True if this node is one of those voters, and has not been removed since. A node that has
+    /// lost its disk does not vote until it has caught up.
     pub votes: bool,
 }
 

@@ -217,7 +217,8 @@ pub(super) fn reset(survey: &StoreSurvey) -> Result<(), UnsafeOperation> {
     }
 
     let me = &survey.status.me;
-    let is_needed_by_peers = me.votes && survey.voters.len() > 1;
+    // A joint membership may need a member whose promotion is not complete.
+    let is_needed_by_peers = survey.voters.contains(&me.node) && survey.voters.len() > 1;
     // With these problems, the member is meant to leave its cluster, or takes no part in it.
     let is_leaving = me.has(ProblemKind::SplitBrain)
         || me.has(ProblemKind::Replaced)

@@ -210,7 +210,7 @@ fn no_leader(node: &StoreNode, me: &MemberStatus, peers: &[MemberStatus]) -> Opt
     if clock::now() <= last_contact + LEADERLESS_AFTER {
         return None;
     }
-    Some(status::no_leader(me, peers, &context.voters()))
+    Some(status::no_leader(me, peers, &context.voter_sets()))
 }
 
 /// Reports the gateways that have not joined since a restore or recovery. Once there are none, the

@@ -1,5 +1,6 @@
 //! The Raft node on the opened files: starts it, runs its workers, and closes it.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -573,11 +574,20 @@ fn role_of(me: u64, metrics: &RaftServerMetrics<Types>, shared: &StoreShared) ->
 
     let membership = metrics.membership_config.membership();
     let leader = leader_id.and_then(|id| membership.get_node(&id));
+
+    // Until the last entry of a change is committed, an election may need a majority of the former
+    // voters, which come first in a joint membership. So a promotion counts only from then on.
+    let committed = metrics.committed_membership_config.membership();
+    let no_voters = BTreeSet::new();
+    let voters = committed.get_joint_config().first().unwrap_or(&no_voters);
+    // A node that is removed may never learn that this was committed.
+    let is_removed = membership.voter_ids().all(|voter| voter != me);
+
     Role {
         leads: !is_outdated && metrics.state.is_leader(),
         leader: leader.map(|member| member.name.as_str().into()),
         term: metrics.vote.leader_id.term,
-        voters: membership.voter_ids().count(),
-        votes: membership.voter_ids().any(|voter| voter == me),
+        voters: voters.len(),
+        votes: voters.contains(&me) && !is_removed,
     }
 }

@@ -137,16 +137,22 @@ impl StoreContext {
 
     /// The voters that this node knows, with their names.
     pub(super) fn voters(&self) -> BTreeMap<u64, String> {
+        self.voter_sets().into_iter().flatten().collect()
+    }
+
+    /// Returns those voters as one set, or as the former and the future set of a joint membership.
+    pub(super) fn voter_sets(&self) -> Vec<BTreeMap<u64, String>> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let members = metrics.membership_config.membership();
 
-        let mut voters = BTreeMap::new();
-        for id in members.voter_ids() {
-            let member = members.get_node(&id).cloned().unwrap_or_default();
-            voters.insert(id, member.name);
-        }
-        voters
+        let with_name = |id: &u64| {
+            let member = members.get_node(id).cloned().unwrap_or_default();
+            (*id, member.name)
+        };
+        let sets = members.get_joint_config().iter();
+        sets.map(|ids| ids.iter().map(with_name).collect())
+            .collect()
     }
 
     /// Returns when this node last heard from the leader or, if it leads, from a majority.

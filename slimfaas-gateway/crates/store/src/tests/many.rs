@@ -56,6 +56,27 @@ async fn every_node_proposes_and_delivers() {
     }
 }
 
+/// A promotion takes two log entries. After the first, the new voters still need the former one.
+#[tokio::test]
+async fn new_voters_survive_the_first_one_once_they_report_their_votes() {
+    let mut cluster = StoreCluster::new();
+    for name in ["a", "b", "c"] {
+        cluster.start(name).await;
+    }
+
+    for name in ["b", "c"] {
+        let mut role = cluster.store(name).role();
+        let promoted = tokio::time::timeout(WAIT, role.wait_for(|role| role.votes));
+        promoted.await.unwrap().unwrap();
+    }
+    cluster.cut("a", true);
+
+    assert_eq!(
+        cluster.nodes["b"].propose(enqueue(1, "f")).await,
+        Reply::Done
+    );
+}
+
 #[tokio::test]
 async fn acknowledged_requests_survive_the_leader() {
     let mut cluster = StoreCluster::of(&["a", "b", "c"]).await;

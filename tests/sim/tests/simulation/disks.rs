@@ -64,8 +64,6 @@ impl LoadedCluster {
             case: format!("seed {seed}, case {case:?}"),
         };
 
-        // Three nodes also vote in the joint configuration that adds the third, which cannot yet
-        // lose a node. The leader ends it before it stores another request.
         cluster.until("three voters", |world, _| world.is_healthy());
         cluster.until_stored();
         cluster.until("an idle cluster", |world, _| world.is_quiet());

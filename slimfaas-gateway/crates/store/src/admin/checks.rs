@@ -218,7 +218,8 @@ pub(super) fn reset(survey: &StoreSurvey) -> Result<(), UnsafeOperation> {
 
     let me = &survey.status.me;
     // A joint membership may need a member whose promotion is not complete.
-    let is_needed_by_peers = survey.voters.contains(&me.node) && survey.voters.len() > 1;
+    let may_vote = me.votes || survey.voters.contains(&me.node);
+    let is_needed_by_peers = may_vote && survey.voters.len() > 1;
     // With these problems, the member is meant to leave its cluster, or takes no part in it.
     let is_leaving = me.has(ProblemKind::SplitBrain)
         || me.has(ProblemKind::Replaced)
@@ -356,6 +357,9 @@ mod tests {
         };
         degraded.status.peers[1].node = 9;
         check(reset, &degraded, "lose its quorum");
+        let mut in_promotion = degraded.clone();
+        in_promotion.status.me.votes = false;
+        check(reset, &in_promotion, "lose its quorum");
         check(
             reset,
             &with_problem(ProblemKind::SplitBrain, degraded),

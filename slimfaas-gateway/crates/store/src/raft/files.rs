@@ -142,7 +142,9 @@ impl StoreFiles {
         status.node = saved.identity.node;
         status.cluster = saved.identity.cluster;
         status.replaces = saved.identity.replaces;
-        status.votes = progress.membership.voter_ids().any(|id| id == status.node);
+        // The former voters of a joint membership come first.
+        let voters = progress.membership.membership().get_joint_config().first();
+        status.votes = voters.is_some_and(|voters| voters.contains(&status.node));
 
         status.has_log = saved.last.is_some();
         status.last_term = saved.last.map_or(0, |last| last.leader_id.term);

@@ -192,8 +192,16 @@ impl Store {
     /// Returns whether this member is about to lose its volume, and too few voters remain to
     /// continue without it.
     pub fn is_ending(&self) -> bool {
-        self.shared().process.loses_volume.load(Ordering::Relaxed)
-            && !survives_on(&self.peer_statuses(), &self.voters())
+        if !self.shared().process.loses_volume.load(Ordering::Relaxed) {
+            return false;
+        }
+        let Ok(node) = self.inner.node() else {
+            return false;
+        };
+
+        let peers = self.peer_statuses();
+        let voter_sets = node.context.voter_sets();
+        !voter_sets.iter().all(|voters| survives_on(&peers, voters))
     }
 
     /// Checks that new requests may be stored.

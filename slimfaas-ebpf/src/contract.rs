@@ -500,7 +500,7 @@ record! {
     /// The direct connections of one caller to one pod. Those that are neither idle nor silent are
     /// busy. Times are nanoseconds of `CLOCK_MONOTONIC`, or zero.
     #[derive(Debug)]
-    pub struct CallerConnections: 40 bytes {
+    pub struct CallerConnections: 56 bytes {
         /// All open connections.
         0 => open: u64,
         /// Open connections that are [`ConnectionUse::IDLE`].
@@ -512,6 +512,10 @@ record! {
         /// Time of the last use, without the requests that are left to the agent as a
         /// [`SampledRequest`].
         32 => used_at: u64,
+        /// Time at which a connection was last [`SocketRole::ACCEPTED`].
+        40 => accepted_at: u64,
+        /// Time at which a connection was last [`SocketRole::ADOPTED`].
+        48 => adopted_at: u64,
     }
 }
 
@@ -700,7 +704,7 @@ impl Counter {
 
 /// The version of the pinned maps' layout. An agent reuses the maps of an earlier one only if they
 /// have the same version.
-pub const MAPS_VERSION: u32 = 4;
+pub const MAPS_VERSION: u32 = 5;
 
 /// The names of the programs in the object file.
 pub mod program_names {

@@ -258,6 +258,11 @@ fn count(state: &CountedSocket, change: i64) {
                 add(&raw mut (*counts).direct, change);
                 if let Some(caller) = caller_counts(state) {
                     (*caller).changed_at = now;
+                    match state.role {
+                        SocketRole::ACCEPTED => (*caller).accepted_at = now,
+                        SocketRole::ADOPTED => (*caller).adopted_at = now,
+                        _ => {}
+                    }
                     add(&raw mut (*caller).open, change);
                     count_use(caller, state.counted_as, change);
                 }

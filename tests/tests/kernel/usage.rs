@@ -1,8 +1,9 @@
 //! The agent reports requests and sessions as use, but not monitors and idle connections.
 
+use std::collections::BTreeSet;
+
 use anyhow::{Result, ensure};
 use serde_json::json;
-use slimfaas_model::agent::{PodConnections, UNIDENTIFIED_CALLER};
 use slimfaas_model::example::UseState;
 use slimfaas_tests::hostile::forge::to_hex;
 
@@ -290,28 +291,32 @@ fn silent_connections_that_are_older_than_the_agent_count_until_they_end_or_are_
     });
 }
 
-/// One reading of a pod's sockets may show a probe of the kubelet. Under `SlimFaas/RelayedCallers`, a
-/// client that is no pod keeps the function up for a day.
+/// Under `SlimFaas/RelayedCallers`, a reported address keeps the function up for a day.
 #[test]
-fn an_older_connection_names_a_client_only_if_it_lasts() {
-    with_fixture("an_older_connection_lasts", |fixture| {
+fn a_probe_that_is_older_than_the_agent_names_no_client_but_a_new_connection_does() {
+    with_fixture("a_probe_in_progress", |fixture| {
         let node = CountingNode::new(fixture)?;
-        let mut session = Conversation::new(&node, "shop/orders", "tools/psql")?;
-        session.open_from("127.0.0.8", 5432)?;
-        let names_client = |report: &PodConnections| {
-            let mut names = report.callers.iter().chain(&report.other_callers);
-            !report.addresses.is_empty() || names.any(|name| name == UNIDENTIFIED_CALLER)
+        let mut probe = Conversation::new(&node, "shop/orders", "node/kubelet")?;
+        let mut session = Conversation {
+            server: node.start("shop/orders")?,
+            client: Actor::start(&node.network.name, &fixture.cgroup("outside")?)?,
         };
+        probe.open_from("127.0.0.8", 8080)?;
 
         let _agent = node.setup.start_agent_with(&[])?;
-        node.wait_report("the session has lasted", |report| {
-            report.open == 1 && names_client(report)
-        })?;
+        node.wait_report("the table has the probe", |report| report.open == 1)?;
+        probe.ask(VISIT)?;
+        probe.answer(OK)?;
+        node.wait_report("the kernel has adopted it", |report| report.passive == 1)?;
+        probe.client.send("close")?;
+
+        session.open_from("127.0.0.9", 5432)?;
+        node.wait_report("a client is named", |report| !report.addresses.is_empty())?;
 
         let reports = node.gateway.reports();
-        let mut pods = reports.iter().flat_map(|report| &report.connections);
-        let first = pods.find(|pod| pod.function == "orders" && pod.open == 1);
-        ensure!(first.is_some_and(|pod| !names_client(pod)), "{first:?}");
+        let pods = reports.iter().flat_map(|report| &report.connections);
+        let named: BTreeSet<_> = pods.flat_map(|pod| pod.addresses.clone()).collect();
+        ensure!(named == [[127, 0, 0, 9].into()].into(), "{named:?}");
         Ok(())
     });
 }

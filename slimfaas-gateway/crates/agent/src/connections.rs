@@ -13,7 +13,7 @@ use slimfaas_ebpf::contract;
 use slimfaas_ebpf::contract::{CallerConnections, Connections, Identity};
 use slimfaas_kube_objects::object::PodOwner;
 use slimfaas_model::access::visibility::CallerSelector;
-use slimfaas_model::agent::{CallerActivity, NODE_CALLER, PodConnections, UNIDENTIFIED_CALLER};
+use slimfaas_model::agent::{CallerActivity, PodConnections};
 use slimfaas_model::example::{UseExample, UseState};
 use slimfaas_model::scaling::group::GroupId;
 use slimfaas_model::share::Tally;
@@ -46,8 +46,8 @@ const RECENT: Duration = Duration::from_secs(60);
 const SILENCE_MAX: Duration = Duration::from_secs(1);
 /// Time by which a caller's last change may lag that of its pod, since CPUs race to write both.
 const CHANGE_LAG_MAX: Duration = Duration::from_millis(100);
-/// The name in reports of a caller that [`PodCallers::mark_unconfirmed`] has marked.
-const UNCONFIRMED_CALLER: &str = "a client or a probe";
+/// Duration from which a connection is not taken for a probe of the kubelet.
+const PROBE_MAX: Duration = Duration::from_secs(30);
 
 /// A caller as the kernel counts it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -109,8 +109,8 @@ struct CountedCaller {
     key: CallerKey,
     workload: Option<CallingWorkload>,
     relation: CallerRelation,
-    /// See [`PodCallers::mark_unconfirmed`].
-    is_unconfirmed: bool,
+    /// See [`may_be_probe`].
+    may_be_probe: bool,
     open: u32,
     /// Number of open connections that are in use.
     busy: u32,
@@ -142,7 +142,7 @@ impl CountedCaller {
             key,
             workload: None,
             relation: CallerRelation::User,
-            is_unconfirmed: false,
+            may_be_probe: may_be_probe(counts, now),
             open,
             busy,
             changed_at,
@@ -228,8 +228,7 @@ impl CountedCaller {
     /// nodes, so the node of the called `pod` stands for them.
     fn unidentified_address(&self, pod: &NodePod) -> Option<IpAddr> {
         match (&self.workload, self.key) {
-            (None, _) if self.is_unconfirmed => None,
-            (None, CallerKey::Address(address)) => Some(address),
+            (None, CallerKey::Address(address)) if !self.may_be_probe => Some(address),
             (None, CallerKey::NODE) => pod.access.as_ref()?.node_ip,
             _ => None,
         }
@@ -240,11 +239,28 @@ impl CountedCaller {
             (Some(workload), _) => workload.owner.printable_name(),
             (None, CallerKey::Command) => "kubectl exec".to_owned(),
             (None, CallerKey::PORT_FORWARD) => "kubectl port-forward".to_owned(),
-            (None, CallerKey::NODE) => NODE_CALLER.to_owned(),
-            (None, _) if self.is_unconfirmed => UNCONFIRMED_CALLER.to_owned(),
-            (None, _) => UNIDENTIFIED_CALLER.to_owned(),
+            (None, CallerKey::NODE) => "a process of a node".to_owned(),
+            (None, _) => "an unidentified client".to_owned(),
         }
     }
+}
+
+/// Returns whether a caller's connections may all be probes of the kubelet. They count as use, but
+/// must not name a client that is no pod, which gateways remember for a day.
+///
+/// The kernel recognizes a probe by its handshake. A connection that is older than its count can
+/// only be told from one by lasting longer.
+fn may_be_probe(counts: CallerConnections, now: Duration) -> bool {
+    // A busy connection may be an outdated entry of the pod's table of sockets. It keeps the pod up
+    // until it ends.
+    let seen_at = if open_count(counts.idle) > 0 {
+        now
+    } else {
+        Duration::from_nanos(counts.changed_at.max(counts.used_at))
+    };
+
+    let adopted_at = Duration::from_nanos(counts.adopted_at);
+    counts.accepted_at == 0 && seen_at < adopted_at + PROBE_MAX
 }
 
 /// The last reading of the callers of this node's pods.
@@ -302,23 +318,6 @@ impl PodCallers {
                     .or_default()
                     .insert(command.key, command);
             }
-        }
-    }
-
-    /// Marks the addresses that only one reading of a pod's sockets has shown, until the next
-    /// [`Self::update`].
-    ///
-    /// They count as use, but not yet as clients that are no pods, which gateways remember for a
-    /// day. A probe of the kubelet looks the same, and has ended by the next reading.
-    pub(crate) fn mark_unconfirmed(&mut self, pod: CgroupId) {
-        let Some(callers) = self.pods.get_mut(&pod) else {
-            return;
-        };
-
-        for caller in callers.values_mut() {
-            let is_address = matches!(caller.key, CallerKey::Address(_));
-            let is_counted_by_kernel = !caller.changed_at.is_zero();
-            caller.is_unconfirmed = is_address && !is_counted_by_kernel;
         }
     }
 
@@ -583,6 +582,13 @@ mod tests {
         }
     }
 
+    fn accepted(open: u64, used_at_ms: u64) -> CallerConnections {
+        CallerConnections {
+            accepted_at: 1,
+            ..counts(open, used_at_ms)
+        }
+    }
+
     fn total(direct: u64, changed_at_ms: u64) -> Connections {
         Connections {
             direct,
@@ -689,8 +695,8 @@ mod tests {
     #[test]
     fn reports_the_latest_addresses_of_users_that_are_no_pods() {
         let client = |number: u8| CallerKey::Address([192, 0, 2, number].into());
-        let mut all = vec![(ADDRESS, counts(1, 300)), (OTHER, counts(1, 300))];
-        all.extend((1..=20).map(|number| (client(number), counts(0, number.into()))));
+        let mut all = vec![(ADDRESS, accepted(1, 300)), (OTHER, accepted(1, 300))];
+        all.extend((1..=20).map(|number| (client(number), accepted(0, number.into()))));
         let pods = [(client(20), outsider("bank", "client"))];
 
         let report = observe(&mut PodCallers::default(), &all, &pods);
@@ -700,11 +706,37 @@ mod tests {
     }
 
     #[test]
+    fn an_older_connection_names_a_client_only_once_it_has_outlasted_a_probe() {
+        let client = CallerKey::Address([192, 0, 2, 9].into());
+
+        for (case, adopted_at_ms, changed_at_ms, used_at_ms, idle, is_named) in [
+            ("not adopted", 0, 0, 0, 0, false),
+            ("ended soon", 1000, 30_000, 30_000, 0, false),
+            ("ended late", 1000, 31_000, 0, 0, true),
+            ("used late", 1000, 1000, 31_000, 0, true),
+            ("idle for long", 1000, 1000, 1000, 1, true),
+            ("just answered", NOW_MS, NOW_MS, NOW_MS, 1, false),
+        ] {
+            let older = CallerConnections {
+                idle,
+                adopted_at: adopted_at_ms * 1_000_000,
+                changed_at: changed_at_ms * 1_000_000,
+                ..counts(1, used_at_ms)
+            };
+
+            let report = observe(&mut PodCallers::default(), &[(client, older)], &[]);
+
+            assert_eq!(u64::from(report.open), 1 - idle, "{case}");
+            assert_eq!(report.addresses.len(), usize::from(is_named), "{case}");
+        }
+    }
+
+    #[test]
     fn relayed_clients_hide_no_address_that_could_not_wake_the_pod() {
         let unlisted = IpAddr::from([192, 0, 2, 1]);
         let listed = |number: u8| CallerKey::Address([203, 0, 113, number].into());
-        let mut all = vec![(CallerKey::Address(unlisted), counts(0, 1))];
-        all.extend((1..=20).map(|number| (listed(number), counts(1, 300))));
+        let mut all = vec![(CallerKey::Address(unlisted), accepted(0, 1))];
+        all.extend((1..=20).map(|number| (listed(number), accepted(1, 300))));
 
         let report = observe(&mut PodCallers::default(), &all, &[]);
 

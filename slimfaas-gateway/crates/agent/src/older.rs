@@ -49,8 +49,6 @@ struct PodSearch {
     /// The last reading, which is empty unless it has an older connection; `None` until a reading
     /// has succeeded, and while the pod [`Self::overflows`].
     found: Option<ConnectionTable>,
-    /// An earlier reading has shown the older connections of `found` too.
-    is_confirmed: bool,
     /// The namespace had no room for the last reading.
     overflows: bool,
     /// Time of the last attempt, on `CLOCK_MONOTONIC`.
@@ -140,7 +138,6 @@ impl OlderConnections {
             .sum();
         let room = CONNECTIONS_MAX.saturating_sub(held);
 
-        search.is_confirmed = search.found.is_some();
         search.overflows = found.len() > room;
         search.found = if search.overflows { None } else { Some(found) };
         self.pods.insert(cgroup, search);
@@ -166,13 +163,6 @@ impl OlderConnections {
         let found = self.pods.get(&pod).and_then(|search| search.found.as_ref());
         let connections = found.into_iter().flatten();
         connections.map(|((client, port), age)| (client.ip(), *port, *age))
-    }
-
-    /// Returns the pods whose older connections, if they have any, only one reading has shown.
-    pub(crate) fn unconfirmed(&self) -> impl Iterator<Item = CgroupId> {
-        let pods = self.pods.iter();
-        pods.filter(|(_, search)| !search.is_confirmed)
-            .map(|(pod, _)| *pod)
     }
 
     /// Returns whether a pod may have uncounted connections that [`Self::of`] lacks.

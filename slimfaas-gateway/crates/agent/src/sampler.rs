@@ -148,9 +148,6 @@ impl UseSampler {
             |caller| identify(caller, observed, policy),
             now,
         );
-        for pod in self.older.unconfirmed() {
-            self.callers.mark_unconfirmed(pod);
-        }
 
         for (pod, caller) in self.callers.expired(now) {
             // A running member may be connecting just now, and would then count as untracked.

@@ -72,8 +72,8 @@ pub struct PodConnections {
     /// Further callers of the last minute, which [`Self::callers`] leaves out.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub other_callers: Vec<String>,
-    /// The latest addresses behind an [`UNIDENTIFIED_CALLER`] of the last minute, without those
-    /// that `SlimFaas/RelayedCallers` lists. A [`NODE_CALLER`] has the address of the pod's node.
+    /// The latest addresses of the last minute's callers that are no pods, without those that
+    /// `SlimFaas/RelayedCallers` lists. A process of any node has the address of the pod's node.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<IpAddr>,
     /// The oldest use that is open, or else the latest one.
@@ -88,12 +88,6 @@ pub struct PodConnections {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub by_caller: Vec<CallerActivity>,
 }
-
-/// The name in [`PodConnections::callers`] of a node's own processes.
-pub const NODE_CALLER: &str = "a process of a node";
-/// The name in [`PodConnections::callers`] of other clients that are no pods, such as those outside
-/// of the cluster.
-pub const UNIDENTIFIED_CALLER: &str = "an unidentified client";
 
 /// The use of a pod by one caller.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -105,9 +105,7 @@ impl StopBlocker {
 pub struct ReportedCallers {
     /// The workloads, by their names as callers.
     pub workloads: BTreeSet<FunctionId>,
-    /// One of the callers is no pod.
-    pub has_outsider: bool,
-    /// The addresses of those callers, as far as they are known.
+    /// The addresses of the callers that are no pods.
     pub addresses: BTreeSet<IpAddr>,
 }
 

@@ -222,9 +222,8 @@ fn are_all_refused(outcomes: &TrialOutcomes) -> bool {
 pub(super) struct KnownCallers {
     /// By their names as callers.
     workloads: BTreeMap<FunctionId, KnownCaller>,
-    /// The last time at which a client that is no pod was reported.
-    outsider_seen_at: Option<Instant>,
-    /// That time for each address outside of the networks in `SlimFaas/RelayedCallers`.
+    /// The clients that are no pods, and outside of the networks in `SlimFaas/RelayedCallers`. Each
+    /// has the last time at which it was reported.
     unlisted_addresses: BTreeMap<IpAddr, Instant>,
     /// The callers that the slices name as cut off, which this gateway may never have seen.
     recorded_cut_off: Vec<CutOffCaller>,
@@ -281,15 +280,11 @@ impl KnownCallers {
         let is_unlisted = |address| index.is_unlisted_outsider(&function.spec, address);
         let cut_off_addresses = self.cut_off_addresses(is_unlisted, now, unix_now);
 
-        let admits_only_pods = limit.is_some_and(|list| list.networks.is_empty());
         let conflict = match cut_off.into_iter().next() {
             Some((caller, cause)) => Some(PolicyConflict::CallerCutOff(
                 caller.id.clone(),
                 cause.into(),
             )),
-            None if admits_only_pods && self.has_outsider(now) => {
-                Some(PolicyConflict::OutsiderUnlisted)
-            }
             None => {
                 let address = cut_off_addresses.keys().next().copied();
                 address.map(PolicyConflict::AddressUnlisted)
@@ -394,11 +389,6 @@ impl KnownCallers {
             .collect()
     }
 
-    fn has_outsider(&self, now: Instant) -> bool {
-        self.outsider_seen_at
-            .is_some_and(|seen_at| now < seen_at + CALLER_LIFETIME)
-    }
-
     /// Adds the `reported` addresses that the gateways would not relay, and forgets all others.
     pub(super) fn update_addresses(
         &mut self,
@@ -426,9 +416,6 @@ impl KnownCallers {
     ) {
         self.workloads
             .retain(|_, known| now < known.seen_at + CALLER_LIFETIME);
-        if reported.has_outsider {
-            self.outsider_seen_at = Some(now);
-        }
 
         let mut names = reported.workloads;
         names.extend(self.workloads.keys().cloned());
@@ -605,7 +592,6 @@ mod tests {
         };
         let reported = |workloads| ReportedCallers {
             workloads,
-            has_outsider: true,
             ..ReportedCallers::default()
         };
         let mut callers = KnownCallers::default();
@@ -637,7 +623,6 @@ mod tests {
         assert_eq!(callers.iter().count(), CALLERS_OF_NAMESPACE_MAX + 1);
         callers.update(ReportedCallers::default(), |_| None, now + CALLER_LIFETIME);
         assert_eq!(callers.iter().count(), 0);
-        assert!(callers.has_outsider(now) && !callers.has_outsider(now + CALLER_LIFETIME));
     }
 
     /// Returns an index with the member `shop/db`, and that member with its plan.
@@ -695,6 +680,8 @@ mod tests {
             (0, office, vec![client], Some(client)),
             (24, office, vec![], Some(client)),
             (25, office, vec![], None),
+            (25, "tools/report", vec![pod], None),
+            (25, "tools/report", vec![client], Some(client)),
         ] {
             let (index, function) = member(list);
             let now = start + Duration::from_hours(hours);

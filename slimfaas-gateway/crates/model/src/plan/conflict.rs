@@ -695,12 +695,6 @@ pub enum PolicyConflict {
          SlimFaas/NoWake: \"Caller:{0}\""
     )]
     CallerCutOff(FunctionId, Box<PolicyConflict>),
-    /// The gateways would relay only pods, and another client has connected.
-    #[error(
-        "a client that is no pod has called it, and could not wake it; add its network to \
-         SlimFaas/RelayedCallers of the Namespace"
-    )]
-    OutsiderUnlisted,
     /// A client has connected from outside of the networks that the gateways would relay.
     #[error(
         "its client at {0} could not wake it; add its network to SlimFaas/RelayedCallers of the \

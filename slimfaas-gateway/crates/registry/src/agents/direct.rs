@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use slimfaas_model::agent::{NODE_CALLER, PodConnections, PodWork, UNIDENTIFIED_CALLER, WorkKind};
+use slimfaas_model::agent::{PodConnections, PodWork, WorkKind};
 use slimfaas_model::example::UseExample;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::service::switch::ClosingOutcome;
@@ -180,7 +180,6 @@ impl DirectTraffic {
                 if let Some((namespace, name)) = caller.split_once('/') {
                     callers.workloads.insert(FunctionId::new(namespace, name));
                 }
-                callers.has_outsider |= caller == NODE_CALLER || caller == UNIDENTIFIED_CALLER;
             }
             callers.addresses.extend(&report.addresses);
 

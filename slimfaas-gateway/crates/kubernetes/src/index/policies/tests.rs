@@ -631,7 +631,7 @@ fn with_stoppable_member() -> Index {
 #[test]
 fn a_caller_that_is_cut_off_starts_a_sleeping_group() {
     let mut index = with_stoppable_member();
-    let conflict = PolicyConflict::OutsiderUnlisted;
+    let conflict = PolicyConflict::AddressUnlisted([198, 51, 100, 7].into());
 
     let way_back = index.policies.ways_back.entry(db()).or_default();
     way_back.caller_conflict = Some(conflict.clone());

@@ -126,6 +126,31 @@ impl Cluster {
         self.run(&["apply", "--filename=-"], Some(yaml)).map(drop)
     }
 
+    /// Deletes pods, with further `flags` for `kubectl delete`, and waits until they are gone.
+    ///
+    /// Use this for the pods of a StatefulSet. If one is replaced just as kubectl's own wait begins,
+    /// kubectl waits for the deletion of the new pod, which has the same name.
+    pub(super) fn delete_pods(
+        &self,
+        namespace: &str,
+        names: &[&str],
+        flags: &[&str],
+    ) -> Result<()> {
+        let mut uids = Vec::new();
+        for name in names {
+            uids.push(self.get(namespace, "pod", name)?["metadata"]["uid"].take());
+        }
+
+        let deletion = ["delete", "pods", "--wait=false", "--namespace", namespace];
+        self.kubectl(&[&deletion, names, flags].concat())?;
+
+        wait(&format!("the pods {names:?} are gone"), TIMEOUT, || {
+            let pods = self.list(namespace, "pods", "")?;
+            let remains = |pod: &Value| uids.contains(&pod["metadata"]["uid"]);
+            Ok((!pods.iter().any(remains)).then_some(()))
+        })
+    }
+
     /// Returns the names of the nodes; fails unless there are two.
     pub(super) fn two_nodes(&self) -> Result<[String; 2]> {
         let listed = self.nodes()?;

@@ -173,6 +173,11 @@ impl Fixture {
             .kubectl(&[&["--namespace", &self.namespace], arguments].concat())
     }
 
+    /// Runs [`Cluster::delete_pods`] in the namespace.
+    pub(super) fn delete_pods(&self, names: &[&str], flags: &[&str]) -> Result<()> {
+        self.cluster.delete_pods(&self.namespace, names, flags)
+    }
+
     pub(super) fn get(&self, kind: &str, name: &str) -> Result<Value> {
         self.cluster.get(&self.namespace, kind, name)
     }

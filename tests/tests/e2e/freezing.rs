@@ -135,8 +135,8 @@ fn updates_of_gateways_and_agents_leave_functions_frozen() -> Result<()> {
             }
             Ok(longest)
         });
-        let replaced = fixture.kubectl(&["delete", "pod", "slimfaas-0", "--wait=true"]);
-        let replaced = replaced.and_then(|_| fixture.wait_ready("slimfaas", 1));
+        let replaced = fixture.delete_pods(&["slimfaas-0"], &[]);
+        let replaced = replaced.and_then(|()| fixture.wait_ready("slimfaas", 1));
         std::thread::sleep(Duration::from_secs(18));
         is_over.store(true, Ordering::Relaxed);
         replaced.and(sampler.join().expect("it does not panic"))

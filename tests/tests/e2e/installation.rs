@@ -160,10 +160,7 @@ fn kill_leader_and_a_peer(cluster: &Cluster) -> Result<()> {
     gateways.sort_by_key(|name| !holder.starts_with(name));
     ensure!(holder.starts_with(gateways[0]), "{holder} leads");
 
-    let deletion = ["delete", "pods", "--now", "--namespace", NAMESPACE];
-    cluster
-        .kubectl(&[&deletion[..], &gateways[..2]].concat())
-        .map(drop)
+    cluster.delete_pods(NAMESPACE, &gateways[..2], &["--now"])
 }
 
 #[test]

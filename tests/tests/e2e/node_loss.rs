@@ -144,7 +144,7 @@ impl NodeLossScenario {
         // The scheduler spreads the replacement of one gateway, and the other then hands it the
         // Lease. So the leader is cut off, which takes longest.
         for pod in ["slimfaas-0", "slimfaas-1"] {
-            self.gateway.kubectl(&["delete", "pod", pod])?;
+            self.gateway.delete_pods(&[pod], &[])?;
             self.wait_gateways()?;
         }
         let stranger = Workload {

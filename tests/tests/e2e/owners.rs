@@ -97,7 +97,7 @@ fn a_broken_release_of_a_sleeping_function_is_reported_without_a_call() -> Resul
             let records = fixture.kubectl(&["get", "configmap/slimfaas-sleep", "--output=yaml"])?;
             Ok(records.contains(r#""failed":"#).then_some(()))
         })?;
-        fixture.kubectl(&["delete", "pod", "slimfaas-0"])?;
+        fixture.delete_pods(&["slimfaas-0"], &[])?;
         wait_alert_metric(fixture)?;
 
         fixture.kubectl(&["rollout", "undo", "deployment/web"])?;

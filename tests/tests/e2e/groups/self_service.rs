@@ -45,7 +45,7 @@ pub(super) fn a_hold_outlasts_the_gateways_and_expires(app: &Application<'_>) ->
     let before = generation_of_web(app)?;
 
     let gateway = &app.installation.gateway;
-    gateway.kubectl(&["delete", "pod", "slimfaas-0", "slimfaas-1", "--now"])?;
+    gateway.delete_pods(&["slimfaas-0", "slimfaas-1"], &["--now"])?;
     gateway.wait_ready("slimfaas", GATEWAY_REPLICAS)?;
     // The status is from the new gateways once they have answered a wish.
     let patch = r#"--patch={"data": {"0": "again"}}"#;

@@ -271,7 +271,7 @@ fn a_caller_that_is_cut_off_during_sleep_and_after_a_restart_starts_the_group() 
 
     testbed
         .gateway
-        .kubectl(&["delete", "pod", "slimfaas-0", "slimfaas-1"])?;
+        .delete_pods(&["slimfaas-0", "slimfaas-1"], &[])?;
     allow_egress(&[&site.shop.namespace])?;
 
     wait("web starts, and why names the caller", TIMEOUT, || {

@@ -139,7 +139,7 @@ impl AutoscaledCluster<'_> {
     fn move_a_gateway_into_the_pool(&self) -> Result<()> {
         self.gateway.wait_ready("slimfaas", 2)?;
         self.gateway.kubectl(&["cordon", FIRST_NODE])?;
-        self.gateway.kubectl(&["delete", "pod", "slimfaas-0"])?;
+        self.gateway.delete_pods(&["slimfaas-0"], &[])?;
         wait("the gateway is ready on another node", TIMEOUT, || {
             let pod = self.gateway.get("pod", "slimfaas-0")?;
             let is_ready = pod["status"]["containerStatuses"][0]["ready"] == true;

@@ -35,7 +35,7 @@ fn calls_and_wakes_work_with_one_of_three_gateways() -> Result<()> {
 
         // The quota keeps the StatefulSet from replacing the two pods.
         gateway.kubectl(&["create", "quota", "none", "--hard=pods=0"])?;
-        gateway.kubectl(&["delete", "pod", "slimfaas-1", "slimfaas-2"])?;
+        gateway.delete_pods(&["slimfaas-1", "slimfaas-2"], &[])?;
         gateway.wait_ready("slimfaas", 1)?;
 
         // The first call wakes the function, and the second finds it running.

@@ -37,12 +37,14 @@ fn register_raft(instruments: &Instruments, store: &Store) {
         .value("slimfaas_store_term", "Raft's term.", |store| {
             store.role().borrow().term
         })
-        .value("slimfaas_store_voters", "Raft voters.", |store| {
-            store.role().borrow().voters
-        })
+        .value(
+            "slimfaas_store_voters",
+            "Voters of the last complete Raft membership; 0 until one is known.",
+            |store| store.role().borrow().voters,
+        )
         .value(
             "slimfaas_store_votes",
-            "1 if this gateway is a Raft voter, and so holds a copy of the store.",
+            "1 if this gateway is a voter of the last complete Raft membership.",
             |store| store.role().borrow().votes,
         )
         .value(

@@ -382,7 +382,7 @@ enum NoLeaderCause {
     )]
     CopiedFiles(String),
     #[error(
-        "quorum lost: the volumes of {0} were replaced. Run `slimfaas store recover` on the voter \
+        "quorum lost: the volumes of {0} were replaced. Run `slimfaas store recover` on the member \
          with the longest log, which `slimfaas store status` shows"
     )]
     LostVolumes(String),
@@ -390,7 +390,7 @@ enum NoLeaderCause {
     NotMember,
     #[error(
         "no leader: a majority of {0} must run and reach each other. If their volumes are lost, \
-         run `slimfaas store recover` on the voter with the longest log"
+         run `slimfaas store recover` on the member with the longest log"
     )]
     NoMajority(String),
 }

@@ -5,6 +5,11 @@
 //! the callers of a NodePort, and Traefik chooses pods by itself. Their calls must not be lost if
 //! the function has a `preStop` hook, as the guide recommends, and are only reported if it has
 //! none.
+//!
+//! This test has a known flake. After a pause, kube-proxy may need another `minSyncPeriod` (1 s) to
+//! drop a pod, so the longest pauses can outlast the hook. A NodePort call is then refused within
+//! about a second of the old pod's SIGTERM, and the log of that node's kube-proxy has a gap of
+//! about 5 s before it. Any other lost call is a defect.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

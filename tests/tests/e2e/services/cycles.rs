@@ -7,9 +7,9 @@
 //! none.
 //!
 //! This test has a known flake. After a pause, kube-proxy may need another `minSyncPeriod` (1 s) to
-//! drop a pod, so the longest pauses can outlast the hook. A NodePort call is then refused within
-//! about a second of the old pod's SIGTERM, and the log of that node's kube-proxy has a gap of
-//! about 5 s before it. Any other lost call is a defect.
+//! remove an endpoint, so the longest pauses can outlast the hook. A NodePort call is then refused
+//! within about a second of the old pod's SIGTERM, and the log of that node's kube-proxy has a gap
+//! of about 5 s before it. Any other lost call is a defect.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -18,6 +18,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use chrono::Utc;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 use slimfaas_tests::http1::Connection;
@@ -68,11 +69,8 @@ fn no_call_is_lost_while_functions_sleep_and_wake() -> Result<()> {
         );
         return Ok(());
     }
-    let (is_over, calls, seed) = (
-        AtomicBool::new(false),
-        Mutex::default(),
-        Random::from_environment(SEED)?.seed,
-    );
+
+    let seed = Random::from_environment(SEED)?.seed;
     let callers = deploy_callers(&fixture)?;
     deploy_traefik(&fixture, &callers[0].node)?;
     // A closing covers only new connections; idle ones end as in any rollout.
@@ -86,12 +84,13 @@ fn no_call_is_lost_while_functions_sleep_and_wake() -> Result<()> {
         &format!("--patch={patch}"),
     ])?;
     fixture.kubectl(&["rollout", "status", "deployment/traefik", "--timeout=5m"])?;
+
     let run = &CycleRun {
         fixture: &fixture,
         callers,
         ingress: fixture.service_address("traefik", 5000)?,
-        is_over,
-        calls,
+        is_over: AtomicBool::new(false),
+        calls: Mutex::default(),
     };
     let functions = (0..(cycles / 8).clamp(12, 36))
         .map(|number| run.deploy(number))
@@ -99,7 +98,9 @@ fn no_call_is_lost_while_functions_sleep_and_wake() -> Result<()> {
     for function in &functions {
         wait_state(&fixture, &run.callers[0], &function.name, "Held")?;
     }
-    let (mut done, mut called) = (0.0, 0.0);
+
+    let mut done = 0.0;
+    let mut called = 0.0;
     let outcome = std::thread::scope(|scope| {
         let random = |number: usize| Random::new(seed + number as u64);
         let pausing = proxies
@@ -111,20 +112,24 @@ fn no_call_is_lost_while_functions_sleep_and_wake() -> Result<()> {
             .enumerate()
             .map(|(at, function)| scope.spawn(move || run.call(function, random(at))));
         let threads: Vec<_> = pausing.chain(calling).collect();
+
         let outcome = (1..=cycles.div_ceil(20)).try_for_each(|step| {
             wait("twenty more cycles", TIMEOUT, || {
-                (done, called) = (run.closings("done")?, run.closings("called")?);
+                done = run.closings("done")?;
+                called = run.closings("called")?;
                 Ok((done >= f64::from(cycles.min(20 * step))).then_some(()))
             })?;
             report::line(format_args!("e2e/service cycles: {done} of {cycles}"));
             Ok(())
         });
+
         run.is_over.store(true, Ordering::Relaxed);
         threads
             .into_iter()
             .try_for_each(|thread| thread.join().expect("errors are returned"))
             .and(outcome)
     });
+
     report::line(format_args!(
         "e2e/service cycles: seed {seed}, {done} cycles, {called} closings ended by a call"
     ));
@@ -136,6 +141,7 @@ fn no_call_is_lost_while_functions_sleep_and_wake() -> Result<()> {
             lost.first()
         ));
     }
+
     let lost: Vec<_> = calls
         .iter()
         .filter(|(kind, _)| !kind.ends_with("without preStop"))
@@ -155,11 +161,9 @@ struct CyclingFunction {
 
 impl CycleRun<'_> {
     fn deploy(&self, number: u32) -> Result<CyclingFunction> {
-        let (name, has_pre_stop, is_grpc) = (
-            format!("f{number}"),
-            number.is_multiple_of(2),
-            number.is_multiple_of(3),
-        );
+        let name = format!("f{number}");
+        let has_pre_stop = number.is_multiple_of(2);
+        let is_grpc = number.is_multiple_of(3);
         let protocol = (
             "SlimFaas/AppProtocol",
             ["h2c", "http1", "tcp"][number as usize % 3],
@@ -174,11 +178,17 @@ impl CycleRun<'_> {
             ..Workload::default()
         };
         let service = deploy(self.fixture, &workload, json!({"type": "NodePort"}))?;
+
         let backend = json!({"service": {"name": name, "port": {"number": 80}}});
-        let rule = json!({"host": name, "http": {"paths": [{"path": "/", "pathType": "Prefix", "backend": backend}]}});
-        let (metadata, spec) = (json!({"name": name}), json!({"rules": [rule]}));
-        let ingress = json!({"apiVersion": "networking.k8s.io/v1", "kind": "Ingress", "metadata": metadata, "spec": spec});
+        let path = json!({"path": "/", "pathType": "Prefix", "backend": backend});
+        let ingress = json!({
+            "apiVersion": "networking.k8s.io/v1",
+            "kind": "Ingress",
+            "metadata": {"name": name},
+            "spec": {"rules": [{"host": name, "http": {"paths": [path]}}]},
+        });
         self.fixture.apply(&ingress.to_string())?;
+
         let port = self.fixture.get("service", &name)?["spec"]["ports"][0]["nodePort"].clone();
         let node =
             self.fixture.cluster.nodes()?["items"][1]["status"]["addresses"][0]["address"].clone();
@@ -218,16 +228,19 @@ impl CycleRun<'_> {
             .iter()
             .map(|pod| enter(self.fixture, pod))
             .collect::<Result<Vec<_>>>()?;
-        let (address, mut burst) = (function.service, 0);
+        let address = function.service;
         let from_outside = |address| call_from_outside(address, &function.name);
+
         // The first call follows the creation of the Service, which proxies must learn first.
         wait("the Service works", TIMEOUT, || {
             from_outside(self.ingress)?;
             actors
                 .iter_mut()
-                .try_for_each(|it| it.send(&format!("post {address} 1")).map(drop))
+                .try_for_each(|actor| actor.send(&format!("post {address} 1")).map(drop))
                 .map(Some)
         })?;
+
+        let mut burst = 0;
         while !self.is_over.load(Ordering::Relaxed) {
             // The pod stops about 5.5 s after a call. A burst lasts until connections go straight
             // to it.
@@ -241,6 +254,7 @@ impl CycleRun<'_> {
             } else {
                 random.millis(4500, 9000)
             });
+
             let actor = &mut actors[random.below(2)];
             let (kind, result) = match random.below(6) {
                 0 if function.has_pre_stop => {
@@ -261,14 +275,13 @@ impl CycleRun<'_> {
                     actor.send(&format!("post {address} 1")).map(drop),
                 ),
             };
+
             let mut calls = self.calls.lock().expect("no thread panics");
             let (count, lost) = calls.entry(kind).or_default();
             *count += 1;
-            lost.extend(
-                result
-                    .err()
-                    .map(|error| format!("{} at {}: {error:#}", function.name, chrono::Utc::now())),
-            );
+            if let Err(error) = result {
+                lost.push(format!("{} at {}: {error:#}", function.name, Utc::now()));
+            }
         }
         Ok(())
     }

@@ -162,7 +162,12 @@ impl<'a> Installation<'a> {
         loop {
             let start = Instant::now();
             thread::sleep(POLL_PAUSE);
-            let api = self.fixture.get("deployment", TestFunction::Api.name())?;
+            let api = match self.fixture.get("deployment", TestFunction::Api.name()) {
+                Ok(api) => api,
+                // A busy API server may fail a read. The time until then excuses no outage.
+                Err(_) if Instant::now() < deadline => continue,
+                Err(error) => return Err(error),
+            };
             let ready = api["status"]["readyReplicas"].as_u64().unwrap_or(0);
 
             // Too few requested replicas would be the gateways' fault.

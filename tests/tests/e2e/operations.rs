@@ -34,6 +34,9 @@ const FIRST_SEED: &str = "SLIMFAAS_OPERATIONS_SEED";
 const SEEDS: &str = "SLIMFAAS_OPERATIONS_SEEDS";
 const OPERATIONS: &str = "SLIMFAAS_OPERATIONS";
 
+/// Maximum number of failed calls, and of violations, that are printed for a seed.
+const LINES_MAX: usize = 20;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::VariantArray)]
 enum Operation {
     Upgrade,
@@ -170,12 +173,17 @@ fn run(installation: &Installation<'_>, plan: &Plan) -> Result<()> {
         }
     }
     clients.stop();
+
+    // Also show the failures that are no violations, or that precede a failed operation.
+    for failure in ledger.failed_calls().iter().take(LINES_MAX) {
+        report::line(format_args!("seed {seed}: {failure}"));
+    }
     operated?;
 
     ledger.wait_for_accepted_calls();
     report::line(format_args!("seed {seed}: {}", ledger.summary()));
     let violations = ledger.violations(plan.guarantees);
-    if let Some(first) = violations.chunks(20).next() {
+    if let Some(first) = violations.chunks(LINES_MAX).next() {
         let logs = installation.fixture.gateway_logs();
         let count = violations.len();
         bail!("{count} violations:\n{}\n{logs}", first.join("\n"));

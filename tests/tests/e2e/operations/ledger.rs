@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use chrono::Utc;
 use slimfaas_tests::wait::wait_until;
 
 use crate::e2e::cluster::TIMEOUT;
@@ -84,8 +85,8 @@ struct LedgerState {
     gap: Option<CallGap>,
     longest_gap: Duration,
     longest_outage: Duration,
-    /// The operations during which the longest outage ended.
-    outage_step: String,
+    /// When the longest outage ended, and during which operations.
+    outage_end: String,
 }
 
 /// The time since the last successful short call.
@@ -133,6 +134,10 @@ impl SentCall {
             CallRoute::Synchronous | CallRoute::Queued => self.runs.len() > 1,
             CallRoute::Event => self.runs.len() > BTreeSet::from_iter(&self.runs).len(),
         }
+    }
+
+    fn describe(&self, number: usize) -> String {
+        format!("call {number} of {}, {:?}", self.step, self.shape)
     }
 
     fn failure(&self) -> Option<&String> {
@@ -228,6 +233,17 @@ impl CallLedger {
         )
     }
 
+    /// Describes each call whose client has seen a failure.
+    pub(super) fn failed_calls(&self) -> Vec<String> {
+        let mut failures = Vec::new();
+        for (number, call) in self.state().calls.iter().enumerate() {
+            if let Some(failure) = call.failure() {
+                failures.push(format!("{} failed: {failure}", call.describe(number)));
+            }
+        }
+        failures
+    }
+
     pub(super) fn violations(&self, guarantees: Guarantees) -> Vec<String> {
         let state = self.state();
         let is_strict = guarantees == Guarantees::NoCallFails;
@@ -235,9 +251,9 @@ impl CallLedger {
         let mut violations = Vec::new();
         if state.longest_outage > OUTAGE_MAX {
             let outage = state.longest_outage;
-            let step = &state.outage_step;
+            let end = &state.outage_end;
             violations.push(format!(
-                "no synchronous call succeeded for {outage:.0?} in {step}"
+                "no synchronous call succeeded for {outage:.0?}, until {end}"
             ));
         }
         if is_strict {
@@ -245,7 +261,7 @@ impl CallLedger {
         }
 
         for (number, call) in state.calls.iter().enumerate() {
-            let subject = format!("call {number} of {}, {:?}", call.step, call.shape);
+            let subject = call.describe(number);
             if call.is_lost() {
                 violations.push(format!("{subject} was accepted, and never ran"));
             }
@@ -269,7 +285,7 @@ impl LedgerState {
             let outage = gap.outage();
             if outage > self.longest_outage {
                 self.longest_outage = outage;
-                self.outage_step.clone_from(&self.step);
+                self.outage_end = format!("{} in {}", Utc::now(), self.step);
             }
         }
 

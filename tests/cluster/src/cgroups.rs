@@ -65,13 +65,22 @@ pub(crate) fn tracking_group() -> Result<PathBuf> {
         .context("cgroup version 2 is not mounted: mount -t cgroup2 cgroup2 /sys/fs/cgroup/unified")
 }
 
+/// The cluster's group in the hierarchy of the CPU controller.
+pub(crate) fn cpu_group() -> Result<PathBuf> {
+    version_1_cpu_group().map_or_else(tracking_group, Ok)
+}
+
+fn version_1_cpu_group() -> Option<PathBuf> {
+    groups("cgroup")
+        .into_iter()
+        .find(|group| group.join("cpu.shares").is_file())
+}
+
 /// The groups of the control plane: that of a version 1 CPU controller, if there is one, and then
 /// that in the version 2 tree. The processes of nodes start there too, and move on.
 pub(crate) fn system_groups() -> Result<Vec<PathBuf>> {
-    let cpu = groups("cgroup")
+    Ok(version_1_cpu_group()
         .into_iter()
-        .filter(|group| group.join("cpu.shares").is_file());
-    Ok(cpu
         .chain([tracking_group()?])
         .map(|group| group.join("system"))
         .collect())

@@ -466,6 +466,7 @@ fn set_cluster_variables(dir: &ClusterDir, tests: &mut Command) -> Result<()> {
         .env(node_changes::TOOL_VARIABLE, std::env::current_exe()?)
         .env("SLIMFAAS_AUDIT_LOG", api_server::audit_log(dir))
         .env("SLIMFAAS_CLUSTER_CGROUP", cgroups::tracking_group()?)
+        .env("SLIMFAAS_CLUSTER_CPU_CGROUP", cgroups::cpu_group()?)
         .env("SLIMFAAS_APISERVER_PID", api_server.id.to_string())
         .env("SLIMFAAS_PROXY_PIDS", proxy_ids.join(","));
     Ok(())

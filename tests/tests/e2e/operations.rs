@@ -9,6 +9,7 @@
 //! the agents, so the chart's values differ from the defaults in `namespaceLabel` and `agent.enabled`.
 
 mod clients;
+mod cpu;
 mod installation;
 mod ledger;
 mod proxies;
@@ -118,6 +119,7 @@ fn no_planned_operation_fails_a_call() -> Result<()> {
         installations.push(Installation::create(&shared, plan.seed)?);
     }
 
+    let _weights = cpu::prefer_pods()?;
     let _lagging = LaggingKubeProxies::start(plans[0].seed)?;
     let mut failures = Vec::new();
     thread::scope(|scope| {
